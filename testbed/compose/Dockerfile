@@ -13,9 +13,10 @@ ARG CLIENT_BASE=debian:bookworm-slim
 FROM ${BUILDER} AS build
 WORKDIR /src
 COPY . .
+# The package alone: built beside the testbed, it would have the faults that tests can plant in it.
 RUN if [ ! -x pontoon ]; then \
         apt-get update && apt-get install -y --no-install-recommends cmake && \
-        cargo build --release --workspace --bin pontoon && cp target/release/pontoon pontoon; \
+        cargo build --release --locked --package node --bin pontoon && cp target/release/pontoon pontoon; \
     fi
 
 FROM ${BASE} AS with-busybox
@@ -26,6 +27,8 @@ FROM with-busybox AS gateway
 COPY --from=build /src/pontoon /usr/bin/pontoon
 COPY --from=build /src/testbed/compose/edge.sh /src/testbed/compose/form.sh /usr/local/bin/
 COPY --from=build /src/testbed/compose/gateway.toml /etc/pontoon/gateway.toml
+# Caught up, and a leader known.
+HEALTHCHECK --interval=2s --timeout=3s CMD ["pontoon", "wait", "--for", "ready", "--timeout", "1s"]
 ENTRYPOINT ["sh", "/usr/local/bin/edge.sh"]
 
 FROM ${CLIENT_BASE} AS client

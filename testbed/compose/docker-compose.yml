@@ -25,11 +25,6 @@ x-edge: &edge
   restart: on-failure
   # Stopping is draining.
   stop_grace_period: 30s
-  # Caught up, and a leader known.
-  healthcheck:
-    test: [CMD, pontoon, wait, --for, ready, --timeout, 1s]
-    interval: 2s
-    timeout: 3s
 
 services:
   edge-1:
@@ -62,6 +57,7 @@ services:
     entrypoint: [sh, /usr/local/bin/form.sh]
     depends_on: [edge-1, edge-2, edge-3]
     network_mode: none
+    healthcheck: {disable: true}
     volumes:
       - run-1:/run/edge-1
       - run-2:/run/edge-2

@@ -38,6 +38,7 @@ fn steps(compose: &Compose) -> Result {
         let download = scope.spawn(|| compose.download());
         std::thread::sleep(INTO);
         let owner = compose.kill_owner()?;
+        ensure!(!download.is_finished(), "rejected: the download was over before {owner} was killed");
         Ok((owner, download.join().map_err(|_| "the download panicked")??))
     })?;
     println!("   {owner} killed in it: {}", told.trim());
