@@ -267,15 +267,19 @@ impl Shared {
     }
 
     fn reconcile(self: &Arc<Self>, roll: &Roll) {
+        let state = self.cluster().map(|cluster| cluster.state()).unwrap_or_default();
         let mut life = self.life();
         let Some(me) = life.attachment.as_ref().map(|attachment| attachment.node) else { return };
         let stays = |node: &NodeId| *node != me && roll.contains_key(node);
+        // Who catches up goes through all rolls of the past, and they do not name the leader that it has them from.
+        let is_to_come = |node: &NodeId| node.0 > state.applied() || state.members().get(*node).is_some();
+        let Life { accepted, peers, .. } = &mut *life;
+        accepted.retain(|(node, _), _| stays(node) || is_to_come(node) && !peers.contains_key(node));
         for (node, _) in life.peers.extract_if(.., |node, _| !stays(node)) {
             tracing::info!(%node, "no member any more");
             self.board.remove(node);
             self.sessions.forget(node);
         }
-        life.accepted.retain(|(node, _), _| stays(node));
         for (&node, peer) in roll.iter().filter(|(node, _)| stays(node)) {
             let known = life.peers.get(&node).map(|dialled| &dialled.lanes.peer);
             if known != Some(peer) {
@@ -293,9 +297,11 @@ impl Shared {
         lanes.wire(lane).filter(|wire| wire.is_open())
     }
 
-    /// Who this node is, and with what it proves that.
+    /// Who this node is, and with what it proves that. Nobody while its log is still being opened: who is refused by name
+    /// waits long before he dials again.
     pub fn identity(&self) -> Option<(Subject, Arc<Configs>)> {
-        self.life().identity.clone()
+        let life = self.life();
+        life.identity.clone().filter(|_| life.attachment.is_some())
     }
 
     pub fn cluster(&self) -> Option<Cluster> {

@@ -6,7 +6,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::super::frame::{self, GREETING_LEN_MAX};
-use super::super::message::{Body, Frame, Hello, Welcome};
+use super::super::message::{Body, Frame, Hello, Nothing, Welcome};
 use super::super::tls::{ALPN_MEMBER, VERSION};
 use super::*;
 
@@ -30,6 +30,36 @@ async fn come(
 fn hello(from: u64, to: u64) -> Hello {
     let cluster = CLUSTER.0.to_vec();
     Hello { speaks_min: VERSION, speaks_max: VERSION, cluster, from, to, lane: 1, speaks: speaks() }
+}
+
+/// Whether a connection that was welcome is served still.
+async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
+    let ping = frame::encode(Frame::new(1, Body::Ping(Nothing {})), GREETING_LEN_MAX).unwrap();
+    stream.write_all(ping.as_bytes()).await.is_ok()
+        && matches!(frame::read(stream, GREETING_LEN_MAX).await, Ok((_, Body::Pong(_))))
+}
+
+#[test]
+fn a_roll_cuts_off_who_has_gone_and_not_who_is_yet_to_come() {
+    run(async {
+        let one = Sites::start(1).await;
+        let (links, later) = (one.links(1), credentials(&one.authority, CLUSTER, 77));
+        let (rolls, roll) = tokio::sync::watch::channel(Arc::default());
+        links.attach(Attachment { id: CLUSTER, node: NodeId(1), roll, cluster: one.first().downgrade() });
+        let (mut stream, _) = come(links, 1, &later, hello(77, 1)).await.unwrap();
+        assert!(is_served(&mut stream).await);
+        for (named, served) in [(5, true), (77, true), (6, false)] {
+            rolls.send_replace(Arc::new([1, named].map(|id| (NodeId(id), peer(id, loopback()))).into()));
+            eventually("the roll is followed", || one.state(1, named).is_some()).await;
+            // An answer may be on its way when the connection is cut.
+            let mut answers = 0;
+            while answers < 20 && is_served(&mut stream).await {
+                answers += 1;
+            }
+            assert_eq!(answers == 20, served, "after the roll with {named}");
+        }
+        one.stop().await;
+    });
 }
 
 #[test]
