@@ -532,7 +532,9 @@ async fn farewell(cluster: &Cluster, asks: &Asks, worker: &Handle) {
         Ok(done) => tracing::info!(segments = done.segments, took = ?done.took, "handed over"),
         Err(fault) => tracing::warn!(why = fault.why, "stopping all the same: {}", fault.what),
     }
-    drain::hand_over_lead(cluster, asks).await;
+    if drain::hand_over_lead(cluster, asks).await.is_some() {
+        drain::until_succeeded(cluster).await;
+    }
     if drained.is_ok() {
         drain::until_quiet(worker).await;
     }

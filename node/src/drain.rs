@@ -32,6 +32,9 @@ const QUIET_FOR: Duration = Duration::from_millis(100);
 /// How long it stays at most: a router that sprays packets over all nodes (`external`) has to see for itself.
 const QUIET_WITHIN: Duration = Duration::from_secs(3);
 
+/// How long a leader that stops stays for the election of its heir.
+const SUCCEEDED_WITHIN: Duration = Duration::from_secs(2);
+
 /// What a drain has done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drained {
@@ -135,20 +138,33 @@ async fn somebody_can_take_them(cluster: &Cluster, asks: &Asks, node: NodeId) ->
         .attempt("add a node:  pontoon token create, then pontoon join on it"))
 }
 
-/// The leadership goes to the voter that has applied most, when this node has it and another is up.
-pub async fn hand_over_lead(cluster: &Cluster, asks: &Asks) {
+/// The leadership goes to the voter that has applied most, when this node has it and another is up. Gives who was asked
+/// to take it; he is not elected yet.
+pub async fn hand_over_lead(cluster: &Cluster, asks: &Asks) -> Option<NodeId> {
     let node = cluster.node();
     if cluster.status().role != Role::Leader {
-        return;
+        return None;
     }
     let figures = figures::gather(cluster, asks, &Wanted::default(), figures::WITHIN).await;
     let voters = cluster.status().voters;
     let fit = |other: &NodeId, figures: &Figures| *other != node && voters.contains(other) && !figures.deaf;
     let others = figures.iter().filter(|(other, figures)| fit(other, figures));
-    let Some((&heir, _)) = others.max_by_key(|(_, figures)| figures.applied) else { return };
-    if let Err(error) = cluster.transfer_leader(heir).await {
-        tracing::warn!(%heir, %error, "the leadership is left behind");
+    let (&heir, _) = others.max_by_key(|(_, figures)| figures.applied)?;
+    let asked = cluster.transfer_leader(heir).await;
+    asked.inspect_err(|error| tracing::warn!(%heir, %error, "the leadership is left behind")).ok()?;
+    Some(heir)
+}
+
+/// Returns when another node leads: until then the heir may need this one's entries, and its vote.
+pub async fn until_succeeded(cluster: &Cluster) {
+    let begun = Instant::now();
+    while begun.elapsed() < SUCCEEDED_WITHIN {
+        if let Some(leader) = cluster.status().leader.filter(|leader| *leader != cluster.node()) {
+            return tracing::info!(to = name(cluster, leader), took = ?begun.elapsed(), "the lead has moved");
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
     }
+    tracing::warn!("stopping all the same: no other node has taken the lead");
 }
 
 pub fn owned(cluster: &Cluster, node: NodeId) -> usize {

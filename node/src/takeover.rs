@@ -157,20 +157,14 @@ impl Takeovers {
                 self.silent(&state).into_iter().filter(|&node| under_way.insert(node)).collect::<Vec<_>>()
             {
                 let takeovers = self.clone();
-                tasks.spawn(async move {
-                    takeovers.take_from(node, settled).await;
-                    node
-                });
+                tasks.spawn(attempt(node, async move { takeovers.take_from(node, settled).await }));
             }
             // This node too: it may have been found silent by the leader before it.
             let here = self.lookout.barred_here().then(|| self.cluster.node());
             for node in self.lookout.barred().into_iter().chain(here) {
                 if under_way.insert(node) {
                     let takeovers = self.clone();
-                    tasks.spawn(async move {
-                        takeovers.pardon(node).await;
-                        node
-                    });
+                    tasks.spawn(attempt(node, async move { takeovers.pardon(node).await }));
                 }
             }
         }
@@ -291,6 +285,17 @@ impl Takeovers {
         // It tells of it in its next probes, once the voters have applied this.
         tokio::time::sleep(ASK_WITHIN).await;
     }
+}
+
+/// Does something about `node`. The next attempt begins when this one ends: so one that finds nothing to do, as where nobody
+/// can take the segments, must take its time all the same.
+async fn attempt(node: NodeId, work: impl Future<Output = ()>) -> NodeId {
+    let again = tokio::time::Instant::now() + ASK_AGAIN;
+    work.await;
+    if tokio::time::Instant::now() < again {
+        tokio::time::sleep_until(again).await;
+    }
+    node
 }
 
 async fn resign(cluster: Cluster, asks: Asks) {

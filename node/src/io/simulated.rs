@@ -98,7 +98,10 @@ pub unsafe extern "C" fn epoll_wait(
     };
     let ms = u64::try_from(timeout).expect("somebody in a simulation waits for ever");
     NOW.set(Some(now + ms * NS_PER_MS));
-    LOOKS.set(0);
+    // A runtime that is never idle comes here too, without waiting.
+    if ms > 0 {
+        LOOKS.set(0);
+    }
     0
 }
 

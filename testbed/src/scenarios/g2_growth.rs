@@ -11,6 +11,7 @@ use crate::ensure;
 use crate::outcome::{Context, Result};
 use crate::world::capture::Extent;
 use crate::world::cluster::{Cluster, Edge, Shape};
+use crate::world::disk::{Strain, Trouble};
 use crate::world::pulse::{Counted, Pulse};
 use crate::world::{Bed, eventually};
 
@@ -24,6 +25,11 @@ pub(super) const LIST: &[Scenario] = &[
         name: "g2-rolling-restart",
         what: "every node stopped and started under load: 0 lost, 0 twice",
         run: rolling_restart,
+    },
+    Scenario {
+        name: "g2-leader-stops",
+        what: "a leader that is stopped stays until another leads, also where their disks are slow (strace)",
+        run: leader_stops,
     },
     Scenario {
         name: "g2-drain-and-remove",
@@ -49,12 +55,14 @@ pub(super) const LIST: &[Scenario] = &[
 
 /// One datagram this often in each tunnel.
 const EVERY: Duration = Duration::from_millis(20);
-/// The same in each of a hundred: two processors do not carry five times as much through client, nodes and recorder.
-const EVERY_OF_MANY: Duration = Duration::from_millis(100);
+/// The same in each of a hundred: two processors carry as much through client, nodes and recorder only when optimised.
+const EVERY_OF_MANY: Duration = if cfg!(debug_assertions) { Duration::from_millis(100) } else { EVERY };
 const PATIENCE: Duration = Duration::from_secs(20);
 const FLOWING: usize = 10;
 /// A hung node is found silent in a moment, and what was asked of it is given up after 2 s.
 const LEFT_WITHIN: Duration = Duration::from_secs(10);
+/// A vote is on disk later than a drained node is quiet.
+const SLOW_DISK: Trouble = Trouble::Slow(Duration::from_millis(150));
 /// The exit code of what is refused because it is dangerous (CONTRACT).
 const DANGEROUS: Option<i32> = Some(6);
 const NOT_FOUND: Option<i32> = Some(5);
@@ -91,7 +99,7 @@ fn rolling_restart(bed: &Bed) -> Result {
     let (mut bridge, tunnels) = loaded(bed, 3, 3, bed.choose(16, 100))?;
     counted(bed, &mut bridge, &tunnels, |cluster, pulses| {
         for edge in cluster.edges() {
-            cluster.stop(edge)?;
+            stop_as_follower(cluster, edge)?;
             cluster.wait_settled()?;
             all_flow(pulses)?;
             cluster.restart(edge)?;
@@ -101,6 +109,26 @@ fn rolling_restart(bed: &Bed) -> Result {
         }
         Ok(())
     })
+}
+
+fn leader_stops(bed: &Bed) -> Result {
+    let mut cluster = Cluster::start(bed, Shape::unhurried(), &Gateway::default().toml())?;
+    let leader = cluster.leader()?;
+    cluster.drain(leader)?;
+    let others = cluster.edges().filter(|edge| *edge != leader);
+    let strains = others.map(|edge| cluster.strain_disk(edge, SLOW_DISK)).collect::<Result<Vec<_>>>()?;
+    ensure!(cluster.leader()? == leader, "rejected: {leader} has lost the lead before its stop");
+    stop_as_follower(&mut cluster, leader)?;
+    strains.into_iter().try_for_each(Strain::end)
+}
+
+/// Stops a node. Where it leads, it must have seen another one do so before it ends.
+fn stop_as_follower(cluster: &mut Cluster, edge: Edge) -> Result {
+    let led = cluster.leader()? == edge;
+    cluster.stop(edge)?;
+    let moved = cluster.node(edge).log().contains("the lead has moved");
+    ensure!(moved || !led, "{edge} has ended before another node led");
+    Ok(())
 }
 
 /// What is lost when a node dies is not counted: that is what `c1` and `c3` are about.
@@ -154,7 +182,8 @@ pub(super) fn counted(
     let overflowed = bridge.cluster.overflowed()?.saturating_sub(before);
     let Counted { sent, lost, doubled } = counted;
     bed.note(format_args!(
-        "{} tunnels: {lost} of {sent} datagrams lost, {doubled} answered twice; {} ms without an answer at most",
+        "{} tunnels: {lost} of {sent} datagrams lost ({overflowed} by a full queue of a kernel), {doubled} answered twice; \
+         {} ms without an answer at most",
         pulses.len(),
         silence.as_millis()
     ));

@@ -20,6 +20,9 @@ pub const PORT: u16 = 7;
 /// How long an echo may take before it counts as lost.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+/// Octets that may wait for the server, as far as `net.core.rmem_max` allows: what a planned move has held comes all at once.
+const ROOM: usize = 4 << 20;
+
 /// Returns every datagram to its sender until dropped.
 #[derive(Debug)]
 pub struct Echo {
@@ -32,6 +35,7 @@ impl Echo {
         let socket = namespace.within(|| -> Result<UdpSocket> {
             let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
             socket.set_only_v6(false)?;
+            socket.set_recv_buffer_size(ROOM)?;
             socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
             socket.set_read_timeout(Some(Duration::from_millis(50)))?;
             Ok(socket.into())
