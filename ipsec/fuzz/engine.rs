@@ -81,8 +81,8 @@ pub fn handover(data: &[u8]) {
     let guard = Guard { segment: Segment(0), epoch: Epoch(2), incarnation: Incarnation(9) };
     Gateway::new(policy(), 1).with(Millis(60_000), |_, ctx| {
         let (mut one, mut next) = (Endpoint::new(guard, ctx), Endpoint::new(guard, ctx));
-        let _ = one.import(&Secret::from_slice(data), ctx);
-        next.import(&one.export(ctx), ctx).expect("what one engine writes another reads");
+        let _ = one.import(&Secret::from_slice(data), 0, ctx);
+        next.import(&one.export(ctx), 0, ctx).expect("what one engine writes another reads");
         assert_eq!(one.half_open(), next.half_open());
     });
 }

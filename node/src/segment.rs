@@ -24,8 +24,9 @@ use ipsec::limits;
 use ipsec::radius::Answer;
 use ipsec::record::{self, Block, Change, ChildRecord, Guard, IkeRecord, Path, Step};
 use ipsec::types::{ChildSpi, EspSeq, Millis, Segment, Spi};
-use raft::state::{Command, NodeId, Refusal, Reserve, State, Wanted};
-use raft::{Cluster, ProposeError};
+use raft::state::{Command, NodeId, Refusal, Reserve, State, Touched, Wanted};
+use raft::{Applied, Cluster, ProposeError};
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -165,8 +166,8 @@ impl SegmentActor {
         let (bag, exact) = shared.luggage.take(guard.segment, guard.epoch, SystemClock.now());
         let endpoint = engine(&shared, guard.segment, |ctx| {
             let mut endpoint = Endpoint::new(guard, ctx);
-            for left in &bag.ike {
-                if let Err(error) = endpoint.import(left, ctx) {
+            for (left, ago_ms) in &bag.ike {
+                if let Err(error) = endpoint.import(left, *ago_ms, ctx) {
                     tracing::warn!(segment = %guard.segment, %error, "what the owner before has left is not readable");
                 }
             }
@@ -215,11 +216,7 @@ impl SegmentActor {
     /// Ends for a planned move. What is on its way through the log is waited for, but not long: it counts or not, and
     /// its peer asks again in either case.
     async fn close(mut self, to: NodeId, answer: oneshot::Sender<Part>) {
-        let deadline = tokio::time::Instant::now() + SETTLE_WITHIN;
-        while let Ok(Some(Ok(settled))) = tokio::time::timeout_at(deadline, self.commits.join_next()).await {
-            self.wanted.clear();
-            self.settled(settled).await;
-        }
+        self.settle(SETTLE_WITHIN).await;
         let Guard { segment, epoch, .. } = self.guard;
         // At the last epoch there is no move: nothing would come after it.
         let Some(next) = epoch.next() else { return };
@@ -232,6 +229,34 @@ impl SegmentActor {
         // Who asked may have given up; then the segment comes back under a new epoch.
         let accounts = self.accounts.hand_over();
         let _ = answer.send(Part { accounts, ..Part::new(segment, epoch, closed, &ike) });
+    }
+
+    /// Waits for what is on its way through the log. The worker goes on meanwhile, and the roster tells us nothing any more:
+    /// so this listens to the log itself, lest a child that has ended carry packets (I5).
+    async fn settle(&mut self, within: Duration) {
+        let deadline = tokio::time::Instant::now() + within;
+        let (mut applied, segment) = (self.shared.cluster.applied(), self.guard.segment);
+        let is_ours = |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
+        let mut has_news = true;
+        while !self.commits.is_empty() {
+            if std::mem::take(&mut has_news) {
+                self.touched_all().await;
+            }
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(deadline) => return,
+                told = applied.recv() => has_news = match told {
+                    Ok(Applied::Command { touched, .. }) => touched.iter().any(is_ours),
+                    Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => true,
+                    Err(RecvError::Closed) => return,
+                },
+                settled = self.commits.join_next() => {
+                    let Some(Ok(settled)) = settled else { return };
+                    self.wanted.clear();
+                    self.settled(settled).await;
+                }
+            }
+        }
     }
 
     /// Tells the standby of half-open IKE SAs, so that their clients get in after a crash of this node with no more

@@ -16,7 +16,7 @@ use crate::datagram::Datagram;
 use crate::limits;
 use crate::policy::{Connection, Identity, Unique};
 use crate::record::{IkeRecord, Mobility, Path, PeerSupports, Phase, Reply, Side, Step};
-use crate::types::{MessageId, Revision, Spi};
+use crate::types::{MessageId, Millis, Revision, Spi};
 use crate::wire::{
     Config, ConfigAttribute, ConfigType, ExchangeType, Header, Message, Notify, NotifyType, Payloads,
 };
@@ -158,6 +158,11 @@ impl Endpoint {
         let older = superseded(connection, peer_id, payloads, ctx);
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
         let mut record = record_of(half_open, connection, peer_id.clone(), datagram, payloads, ctx);
+        if older.iter().any(|other| has_overtaken(other, &record, ctx)) {
+            let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
+            let refused = (Some(record.peer_id), "the peer has connected anew since this attempt began");
+            return self.fail(header, datagram, answer, refused);
+        }
         if let Some(keys) = mixed {
             record.keys = (**keys).clone();
         }
@@ -316,7 +321,7 @@ fn record_of(
         path,
         suite: half_open.suite,
         keys: half_open.keys.clone(),
-        established_at: ctx.utc,
+        established_at: Millis(ctx.utc.0.saturating_sub(ctx.now.since(half_open.created))),
         revision: Revision::default(),
         phase: Phase::Established,
         next_request: MessageId(0),
@@ -368,6 +373,12 @@ fn superseded(
     let mut older = ctx.view.of_peer(&connection.name, peer);
     older.retain(|record| record.phase == Phase::Established && !may_cross(record, ctx));
     older
+}
+
+/// The IKE_AUTH of an attempt that was given up may still come: late, or from who has recorded it. It must not put out the
+/// tunnel that its peer has by now. A time that has not come yet is of a wrong clock, and keeps nobody out.
+fn has_overtaken(other: &IkeRecord, attempt: &IkeRecord, ctx: &Context<'_>) -> bool {
+    attempt.established_at < other.established_at && other.established_at <= ctx.utc
 }
 
 struct Leases {

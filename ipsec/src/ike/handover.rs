@@ -44,11 +44,18 @@ impl Endpoint {
         any.then(|| Secret::from(pb::Handover { half_open }.encode_to_vec()))
     }
 
-    /// Takes up what an engine before us exported. What is none of ours, too old, or established by now is passed over.
-    pub fn import(&mut self, handover: &Secret, ctx: &mut Context<'_>) -> Result<(), DecodeError> {
+    /// Takes up what an engine before us exported `ago_ms` before now. What is none of ours, too old, or established by now is
+    /// passed over.
+    pub fn import(
+        &mut self,
+        handover: &Secret,
+        ago_ms: u64,
+        ctx: &mut Context<'_>,
+    ) -> Result<(), DecodeError> {
         let handover =
             pb::Handover::decode(handover.as_bytes()).map_err(|_| DecodeError("a handover of IKE"))?;
-        handover.half_open.into_iter().try_for_each(|it| self.import_half_open(it, ctx))
+        let aged = |it: pb::HalfOpen| pb::HalfOpen { age_ms: it.age_ms.saturating_add(ago_ms), ..it };
+        handover.half_open.into_iter().try_for_each(|it| self.import_half_open(aged(it), ctx))
     }
 
     fn import_half_open(&mut self, it: pb::HalfOpen, ctx: &mut Context<'_>) -> Result<(), DecodeError> {

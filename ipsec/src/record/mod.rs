@@ -66,7 +66,8 @@ pub struct IkeRecord {
     pub path: Path,
     pub suite: IkeSuite,
     pub keys: IkeKeys,
-    /// UTC, chosen by the proposer: for people, and for lifetimes after a takeover.
+    /// UTC, chosen by the proposer: for people, and for lifetimes after a takeover. Where the peer has called, the time of
+    /// its IKE_SA_INIT: that orders its attempts.
     pub established_at: Millis,
     pub revision: Revision,
     pub phase: Phase,

@@ -169,6 +169,55 @@ fn who_connects_again_keeps_the_address_and_the_old_sa_goes() {
     }
 }
 
+/// A client that is behind IKE_SA_INIT, and its IKE_AUTH, which has not arrived.
+fn half_way(lab: &mut Lab) -> (Client, Vec<Datagram>) {
+    let (mut client, first) = lab.client(client_config("anna"));
+    let reply = lab.deliver(&first[0]);
+    let auth = lab.answer(&mut client, &reply);
+    (client, auth)
+}
+
+#[test]
+fn an_attempt_that_was_given_up_does_not_put_out_the_one_after_it() {
+    for at_the_standby in [false, true] {
+        let mut lab = Lab::new();
+        let (_, recorded) = half_way(&mut lab);
+        let mirrored = lab.engine(|engine, ctx| engine.take_fresh(ctx)).unwrap();
+        lab.sleep(4_000);
+        let client = lab.connect(client_config("anna"));
+        if at_the_standby {
+            lab.take_over();
+            lab.engine(|engine, ctx| engine.import(&mirrored, 4_000, ctx)).unwrap();
+        }
+        assert_eq!(lab.deliver(&recorded[0]).len(), 1, "it is answered");
+        lab.assert_in_step(&client);
+    }
+}
+
+#[test]
+fn an_attempt_that_was_given_up_does_not_keep_out_the_one_after_it() {
+    let mut lab = Lab::new();
+    let (_, recorded) = half_way(&mut lab);
+    lab.sleep(4_000);
+    let (mut client, auth) = half_way(&mut lab);
+    lab.sleep(4_000);
+    lab.deliver(&recorded[0]);
+    let ghost = lab.only().spi;
+    lab.settle(&mut client, auth);
+    assert!(client.is_up() && lab.only().spi != ghost);
+}
+
+#[test]
+fn an_sa_of_a_clock_that_was_ahead_keeps_nobody_out() {
+    let mut lab = Lab::new();
+    lab.now += 3_600_000;
+    lab.connect(client_config("anna"));
+    lab.now -= 3_600_000;
+    lab.take_over();
+    let client = lab.connect(client_config("anna"));
+    assert_eq!(lab.only().spi, client.ike_keys().last().unwrap().1);
+}
+
 /// What a decision gives to a client.
 fn offered(decision: &Decision) -> Vec<IpAddr> {
     let established = decision.change.steps.iter().find_map(|step| match step {

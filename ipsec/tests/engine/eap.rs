@@ -206,7 +206,7 @@ fn a_step_that_the_standby_has_not_heard_of() {
 pub fn take_over(lab: &mut Lab, mirrored: &[crypto::Secret]) {
     lab.take_over();
     for left in mirrored {
-        lab.engine(|engine, ctx| engine.import(left, ctx)).expect("what one engine writes another reads");
+        lab.engine(|engine, ctx| engine.import(left, 0, ctx)).expect("what one engine writes another reads");
     }
 }
 

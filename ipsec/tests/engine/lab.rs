@@ -229,7 +229,7 @@ impl Lab {
         self.take_over();
         let mut next = self.endpoint.take().expect("the next owner");
         if let Some(left) = left {
-            self.context(|ctx| next.import(&left, ctx)).expect("what one engine writes another reads");
+            self.context(|ctx| next.import(&left, 0, ctx)).expect("what one engine writes another reads");
         }
         self.endpoint = Some(next);
     }

@@ -183,7 +183,7 @@ fn what_is_no_handover_is_refused() {
     let mut lab = Lab::new();
     for octets in [&b"\xff\xff"[..], &[0x0a, 2, 0x08, 1], &[0x0a, 9, 0x09, 1, 0, 0, 0, 0, 0, 0, 0]] {
         let octets = crypto::Secret::from_slice(octets);
-        assert!(lab.engine(|engine, ctx| engine.import(&octets, ctx)).is_err(), "{octets:?}");
+        assert!(lab.engine(|engine, ctx| engine.import(&octets, 0, ctx)).is_err(), "{octets:?}");
     }
 }
 

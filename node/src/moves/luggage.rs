@@ -23,8 +23,8 @@ const MIRRORED_MAX: usize = 4 * HALF_OPEN_BEFORE_COOKIE;
 #[derive(Debug, Default)]
 pub struct Bag {
     pub children: HashMap<ChildSpi, Carried>,
-    /// For `ipsec::ike::Endpoint::import`.
-    pub ike: Vec<Secret>,
+    /// For `ipsec::ike::Endpoint::import`, each with the milliseconds that it has lain here.
+    pub ike: Vec<(Secret, u64)>,
     pub forwarded: Forwarded,
     pub accounts: Vec<Account>,
 }
@@ -85,7 +85,7 @@ impl Luggage {
             Some((of, bag)) if of == epoch => (bag, true),
             _ => {
                 let young = mirrored.into_iter().filter(|(since, _)| now.since(*since) < HALF_OPEN_MS);
-                let ike = young.map(|(_, it)| it).collect();
+                let ike = young.map(|(since, it)| (it, now.since(since))).collect();
                 let accounts = accounts.map(|(_, it)| it.into_values().collect()).unwrap_or_default();
                 (Bag { ike, accounts, ..Bag::default() }, false)
             }
@@ -110,10 +110,10 @@ mod tests {
     #[test]
     fn exact_luggage_is_of_one_epoch_and_taken_once() {
         let luggage = Luggage::default();
-        let bag = || Bag { ike: vec![note(1)], ..Bag::default() };
+        let bag = || Bag { ike: vec![(note(1), 0)], ..Bag::default() };
         luggage.put(SEGMENT, Epoch(5), bag());
         let (taken, exact) = luggage.take(SEGMENT, Epoch(5), Millis(0));
-        assert!(exact && taken.ike == [note(1)]);
+        assert!(exact && taken.ike == [(note(1), 0)]);
         assert!(!luggage.take(SEGMENT, Epoch(5), Millis(0)).1, "once");
         luggage.put(SEGMENT, Epoch(5), bag());
         let (taken, exact) = luggage.take(SEGMENT, Epoch(6), Millis(0));
@@ -155,7 +155,7 @@ mod tests {
         }
         let (bag, exact) = luggage.take(SEGMENT, Epoch(2), Millis(HALF_OPEN_MS + 2));
         assert!(!exact);
-        assert_eq!((bag.ike.len(), bag.ike.first()), (MIRRORED_MAX - 2, Some(&note(3))));
+        assert_eq!((bag.ike.len(), bag.ike.first()), (MIRRORED_MAX - 2, Some(&(note(3), HALF_OPEN_MS - 1))));
         assert!(luggage.take(SEGMENT, Epoch(2), Millis(0)).0.ike.is_empty());
     }
 }

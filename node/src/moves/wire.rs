@@ -209,7 +209,8 @@ impl Part {
         let children: Option<Vec<Carried>> = self.children.into_iter().map(Child::read).collect();
         let children = children?.into_iter().map(|child| (child.spi_in, child)).collect();
         let forwarded = Forwarded { key: self.digest_key.try_into().ok()?, digests: self.digests };
-        let bag = Bag { children, ike: vec![Secret::from(self.ike)], forwarded, accounts: self.accounts };
+        let bag =
+            Bag { children, ike: vec![(Secret::from(self.ike), 0)], forwarded, accounts: self.accounts };
         Some((segment(self.segment)?, Epoch(self.epoch), bag))
     }
 }
@@ -272,7 +273,7 @@ mod tests {
         let Some(Kind::Take(mut take)) = Question::decode(&question[..]).unwrap().kind else { panic!() };
         let (segment, epoch, bag) = take.parts.remove(0).read().unwrap();
         assert_eq!((segment, epoch, &bag.children[&carried.spi_in]), (Segment(7), Epoch(3), &carried));
-        assert_eq!((bag.ike, bag.forwarded), (vec![Secret::from(vec![9, 9])], forwarded));
+        assert_eq!((bag.ike, bag.forwarded), (vec![(Secret::from(vec![9, 9]), 0)], forwarded));
     }
 
     #[test]

@@ -105,6 +105,32 @@ async fn an_actor_whose_epoch_is_over_follows_nothing() {
     end(&shared, &stop).await;
 }
 
+/// The entry is applied here before the leader has told what became of it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_actor_that_closes_still_removes_what_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let (shared, routes, stop) = member(dir.path()).await;
+    until(|| routes.served() == Segment::COUNT).await;
+    let cluster = shared.cluster.clone();
+    let guard = establish(&cluster, established()).await;
+    let mut actor = SegmentActor::new(shared.clone(), guard).await;
+    assert_eq!(actor.installed.len(), 1);
+    actor.commits.spawn(async move {
+        // The actor that the node runs may change the record meanwhile.
+        while let Some(revision) = cluster.state().record(IKE).map(|record| record.revision) {
+            let steps = vec![Step::Remove { why: Why::Superseded }];
+            let _ = cluster
+                .propose(Command::Sa(Change { guard, spi: IKE, revision, at: Millis(2), steps }))
+                .await;
+        }
+        cluster.barrier().await.unwrap();
+        Settled::Reserve
+    });
+    actor.settle(Duration::from_secs(30)).await;
+    assert!(actor.installed.is_empty());
+    end(&shared, &stop).await;
+}
+
 /// Else what its peer sends right after the answer is lost: the answer is not committed yet.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_worker_hears_which_child_is_asked_for() {
