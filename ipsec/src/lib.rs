@@ -10,6 +10,7 @@
 //!   radius  what a company's servers are asked and told, as octets
 //!   esp     packets: numbers, windows, selectors, encapsulation
 //!   mutants what a build for tests can leave out, to see that a test notices
+//!   tiny    what it can make small, to see it run out
 //! ```
 //!
 //! The caller's contract: one input, then commit the decision's change, then open and send its replies, then the
@@ -29,5 +30,6 @@ pub mod policy;
 pub mod radius;
 pub mod record;
 pub mod spec;
+pub mod tiny;
 pub mod types;
 pub mod wire;

@@ -1,10 +1,20 @@
 //! Our own limits, each with a name; what the RFCs fix is in `spec`. Relations are asserted at compile time.
 
-/// Numbers in the first block of a child (the paper's checkpoint interval). A build for tests runs out of them all the time.
-pub const FIRST_BLOCK: u64 = if cfg!(feature = "tiny") { 8 } else { 10_000 };
+/// Numbers in the first block of a child (the paper's checkpoint interval).
+pub const FIRST_BLOCK: u64 = 10_000;
 
 /// A block never grows past this many numbers: skipped ones count as used (2^32 without ESN).
-pub const LARGEST_BLOCK: u64 = if cfg!(feature = "tiny") { 64 } else { 8_000_000 };
+pub const LARGEST_BLOCK: u64 = 8_000_000;
+
+/// [`FIRST_BLOCK`], unless a test has made it [`crate::tiny`].
+pub fn first_block() -> u64 {
+    if crate::tiny::is_on() { 8 } else { FIRST_BLOCK }
+}
+
+/// [`LARGEST_BLOCK`], unless a test has made it [`crate::tiny`].
+pub fn largest_block() -> u64 {
+    if crate::tiny::is_on() { 64 } else { LARGEST_BLOCK }
+}
 
 /// Numbers of the peer that a child with `replay = "strict"` may accept before its owner has claimed any.
 pub const FIRST_CLAIM: u64 = 16;

@@ -20,7 +20,9 @@ use crate::store::credentials;
 use crate::store::seal::Superseded;
 
 /// Entries behind the last snapshot that ask for the next one.
-pub const SNAPSHOT_EVERY: u64 = if cfg!(feature = "tiny") { 200 } else { 10_000 };
+fn snapshot_every() -> u64 {
+    if ipsec::tiny::is_on() { 200 } else { 10_000 }
+}
 
 /// How often it is looked at whether a snapshot is due.
 const SNAPSHOT_CHECK: Duration = Duration::from_secs(1);
@@ -48,7 +50,7 @@ pub async fn take_snapshots(inner: Weak<Inner>) {
         let Some(inner) = inner.upgrade() else { return };
         let status = inner.raft.status();
         let behind = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-        if behind >= SNAPSHOT_EVERY
+        if behind >= snapshot_every()
             && status.applied == status.committed
             && let Err(error) = inner.raft.snapshot().await
         {

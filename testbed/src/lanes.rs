@@ -3,9 +3,9 @@
 //! Each runs in a process and a sandbox of its own, and prints when it has ended. Those that load the machine themselves, or
 //! judge what comes late, have it for themselves afterwards.
 
+use std::panic::resume_unwind;
 use std::process::Command;
 use std::sync::Mutex;
-use std::thread::ScopedJoinHandle;
 
 use crate::outcome::{Context, Result};
 use crate::scenarios::{self, Scenario};
@@ -18,7 +18,7 @@ const AT_ONCE: usize = 3;
 /// What begins so wants the machine for itself.
 const ALONE: [&str; 7] = ["s4", "s7", "c1", "c2", "c7", "g", "n"];
 
-/// Runs all scenarios and gives their results in the order in which they ended.
+/// Runs all scenarios and gives their results.
 pub fn run_all() -> Result<Vec<Item>> {
     let alone = |one: &Scenario| ALONE.iter().any(|name| one.name.starts_with(name));
     let (alone, beside): (Vec<Scenario>, Vec<Scenario>) = scenarios::all().into_iter().partition(alone);
@@ -26,23 +26,28 @@ pub fn run_all() -> Result<Vec<Item>> {
 }
 
 fn run(scenarios: &[Scenario], at_once: usize) -> Result<Vec<Item>> {
-    let left = Mutex::new(scenarios.iter());
-    let next = || left.lock().ok().and_then(|mut left| left.next());
-    let lane = || -> Result<Vec<Item>> {
-        let mut ended = Vec::new();
-        while let Some(scenario) = next() {
-            ended.extend(run_one(scenario.name)?);
-        }
-        Ok(ended)
-    };
-    let join = |thread: ScopedJoinHandle<'_, Result<Vec<Item>>>| {
-        thread.join().unwrap_or_else(|_| Err("a thread panicked".into()))
-    };
-    let lanes = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..at_once).map(|_| scope.spawn(lane)).collect();
-        threads.into_iter().map(join).collect::<Result<Vec<_>>>()
-    })?;
-    Ok(lanes.concat())
+    let ended = side_by_side(at_once, scenarios.iter(), |scenario| run_one(scenario.name));
+    Ok(ended.into_iter().collect::<Result<Vec<_>>>()?.concat())
+}
+
+/// Does `work` for each of `all`, so many at a time; gives the results in any order.
+pub fn side_by_side<T, R: Send>(
+    at_once: usize,
+    all: impl Iterator<Item = T> + Send,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    let left = Mutex::new(all);
+    let next = || left.lock().ok()?.next();
+    let lane = || std::iter::from_fn(next).map(&work).collect::<Vec<R>>();
+    std::thread::scope(|scope| {
+        let lanes: Vec<_> = (0..at_once).map(|_| scope.spawn(lane)).collect();
+        lanes.into_iter().flat_map(|lane| lane.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    })
+}
+
+/// How many this process may use.
+pub fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn run_one(name: &str) -> Result<Vec<Item>> {

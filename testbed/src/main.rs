@@ -87,7 +87,8 @@ enum Command {
     /// A cluster under load whose network and nodes fail by a seed, and the judgement
     Chaos {
         /// What goes wrong: halves, majority-ring, bridge, mute, one-way, deaf, leader-alone, owner-alone, killed, stopped,
-        /// wiped, gone, starved, rough, slow, disk-slow, disk-failing, clocks, combined; all of them when none is named
+        /// wiped, gone, starved, rough, slow, disk-slow, disk-failing, disk-full, clocks, combined, everything;
+        /// all of them when none is named
         names: Vec<String>,
         /// Decides what happens when and to whom; a new one when it is not given
         #[arg(long)]
@@ -96,8 +97,7 @@ enum Command {
         rounds: usize,
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
         nodes: u8,
-        /// What there is to do besides: steady, storm, fast, moves, idle, or tiny, which builds a program of its own; the seed
-        /// chooses when it is not given
+        /// What there is to do besides: steady, storm, fast, tiny, moves or idle; the seed chooses when it is not given
         #[arg(long, value_parser = load)]
         load: Option<chaos::Load>,
         /// The program under test is built already
@@ -224,10 +224,7 @@ fn load(name: &str) -> std::result::Result<chaos::Load, String> {
 
 fn cause_chaos(plan: &chaos::Plan, built: bool) -> Result<bool> {
     if !built && !sandbox::inside() {
-        match plan.load {
-            chaos::Load::Tiny => verify::build_tiny_program()?,
-            _ => verify::build_program()?,
-        }
+        verify::build_program()?;
     }
     sandbox::enter()?;
     let ended = scenarios::run_one("chaos", "by a seed", false, |bed| chaos::run(bed, plan))?;

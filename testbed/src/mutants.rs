@@ -4,20 +4,19 @@
 //!   build once, with the feature ─> all of these tests pass ─> a process a mutant: its test fails, or it lives
 //! ```
 //!
-//! A mutant that lives is a hole in the tests, and is named. What the rules are is in the issue of partition tests as M1 to
-//! M16; these are the numbers here.
+//! A mutant that lives is a hole in the tests, and is named. `cargo sim --mutants` shows the same ones to the judges of
+//! whole clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
-use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use ipsec::mutants::Mutant;
 use serde_json::Value;
 
 use crate::ensure;
+use crate::lanes::side_by_side;
 use crate::outcome::{Context, Result};
 use crate::verify::root;
 use crate::world::exec::Daemon;
@@ -75,29 +74,17 @@ pub fn run() -> Result {
         let ended = Trial { program, tests: &tests, mutant: None }.run(&programs, dir.path())?;
         ensure!(ended.code == Some(0), "without any mutant not all pass of {tests:?}\n{}", ended.output);
     }
-    let left = Mutex::new(WATCHED.iter());
-    let hunt = || -> Result<Vec<String>> {
-        let mut alive = Vec::new();
-        let next = || left.lock().ok().and_then(|mut left| left.next());
-        while let Some(&(mutant, (program, test))) = next() {
+    let hunts =
+        side_by_side(AT_ONCE, WATCHED.into_iter(), |(mutant, (program, test))| -> Result<Option<String>> {
             let ended = Trial { program, tests: &[test], mutant: Some(mutant) }.run(&programs, dir.path())?;
             let name = format!("M{} {mutant:?}", mutant as usize);
-            if ended.code == A_TEST_FAILED {
-                println!("   {name:<16} is noticed by {test}");
-            } else {
-                alive.push(format!("{name} (by {test})"));
+            if ended.code != A_TEST_FAILED {
+                return Ok(Some(format!("{name} (by {test})")));
             }
-        }
-        Ok(alive)
-    };
-    let alive = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(hunt)).collect();
-        let join = |thread: ScopedJoinHandle<'_, Result<Vec<String>>>| {
-            thread.join().unwrap_or_else(|_| Err("a thread panicked".into()))
-        };
-        threads.into_iter().map(join).collect::<Result<Vec<_>>>()
-    })?;
-    let alive = alive.concat();
+            println!("   {name:<16} is noticed by {test}");
+            Ok(None)
+        });
+    let alive: Vec<String> = hunts.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
     ensure!(alive.is_empty(), "not noticed: {}", alive.join(", "));
     Ok(())
 }

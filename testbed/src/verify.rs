@@ -110,25 +110,21 @@ pub fn root() -> PathBuf {
     own.parent().unwrap_or(own).to_owned()
 }
 
-/// A slice of `cargo sim`: some seeds, one of them twice, and a planted fault for each invariant.
+/// A slice of `cargo sim`: some seeds, one of them twice, a planted fault for each invariant, and the mutants.
 fn simulate() -> Result {
     build(&["--bin", "sim"])?;
     let mut command = Command::new(exec::own_program()?.with_file_name("sim"));
-    let status = command.args(["--seeds", "50", "--storm", "6", "--twice", "1", "--planted"]).status();
+    let status =
+        command.args(["--seeds", "50", "--storm", "6", "--twice", "1", "--planted", "--mutants"]).status();
     match status.context("the simulation")?.success() {
         true => Ok(()),
-        false => Err("a seed has failed: see above".into()),
+        false => Err("a seed has failed, or a fault was not found: see above".into()),
     }
 }
 
 /// Builds the program under test beside this one, in the same profile.
 pub fn build_program() -> Result {
     build(&["--bin", "pontoon"])
-}
-
-/// Builds the program with tiny blocks and snapshots, under its own name.
-pub fn build_tiny_program() -> Result {
-    build(&["--bin", "pontoon-tiny", "--features", "node/tiny"])
 }
 
 fn build(what: &[&str]) -> Result {

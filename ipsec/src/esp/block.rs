@@ -9,7 +9,7 @@
 //! order: the next number never steps back, whatever arrives.
 
 use super::pace::Pace;
-use crate::limits::{FIRST_BLOCK, LARGEST_BLOCK};
+use crate::limits::{first_block, largest_block};
 use crate::record::Block;
 use crate::types::{Epoch, EspSeq, Millis};
 
@@ -122,14 +122,15 @@ impl Numbers {
 
     /// Two seconds' worth at the rate since the last ask, within the limits of a block.
     fn wanted(&self, now: Millis) -> u64 {
-        let numbers = self.pace.numbers_of(BLOCK_LASTS_MS, now, self.next).unwrap_or(FIRST_BLOCK);
-        numbers.clamp(FIRST_BLOCK, LARGEST_BLOCK)
+        let numbers = self.pace.numbers_of(BLOCK_LASTS_MS, now, self.next).unwrap_or_default();
+        numbers.clamp(first_block(), largest_block())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::FIRST_BLOCK;
     use proptest::prelude::*;
 
     const E1: Epoch = Epoch(1);

@@ -347,7 +347,7 @@ impl IkeRecord {
         child.granted = EspSeq(0);
         child.block = Block::NONE;
         child.claimed = child.claimed.map(|_| Claimed::FIRST);
-        child.grant(epoch, limits::FIRST_BLOCK).ok_or(Refusal::Exhausted)?;
+        child.grant(epoch, limits::first_block()).ok_or(Refusal::Exhausted)?;
         self.children.push(child);
         Ok(())
     }

@@ -33,7 +33,7 @@ impl IkeRecord {
 impl ChildRecord {
     /// Whether there is a block left behind the next `count` numbers.
     pub fn can_skip(&self, count: u64) -> bool {
-        let last = self.granted.0.checked_add(count).and_then(|it| it.checked_add(limits::FIRST_BLOCK));
+        let last = self.granted.0.checked_add(count).and_then(|it| it.checked_add(limits::first_block()));
         last.is_some_and(|last| last <= self.last_number().0)
     }
 
@@ -41,7 +41,7 @@ impl ChildRecord {
     fn skip(&mut self, epoch: Epoch, count: u64) {
         if self.can_skip(count) {
             (self.granted, self.block) = (EspSeq(self.granted.0 + count), Block::NONE);
-            self.grant(epoch, limits::FIRST_BLOCK);
+            self.grant(epoch, limits::first_block());
         }
     }
 }

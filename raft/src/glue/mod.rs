@@ -59,7 +59,9 @@ pub type OrSnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfi
 
 /// Entries that stay in the log behind a snapshot: a follower that was away for less needs no snapshot, and openraft
 /// issue 2116 (a purge that overtakes the apply) stays out of reach.
-pub const KEEP_BEHIND_SNAPSHOT: u64 = if cfg!(feature = "tiny") { 100 } else { 50_000 };
+fn kept_behind_snapshot() -> u64 {
+    if ipsec::tiny::is_on() { 100 } else { 50_000 }
+}
 
 /// An encoded command. Its octets hold keys: they are wiped when the last holder lets go, and never shown.
 #[derive(Clone, PartialEq)]
@@ -94,7 +96,7 @@ pub fn config(cluster: &str, timing: &Timing) -> Result<Arc<Config>, String> {
         enable_leader_restore: Some(false),
         allow_log_reversion: Some(false),
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: KEEP_BEHIND_SNAPSHOT,
+        max_in_snapshot_log_to_keep: kept_behind_snapshot(),
         removed_leader_step_down: StepDownPolicy::After(millis(timing.election_min)),
         ..Config::default()
     };

@@ -12,7 +12,7 @@
 //! The arithmetic is `ChildRecord::grant`, so that a child can be born with its first block. This file decides who
 //! is granted how much, and checks every grant from the outside.
 
-use ipsec::limits::{FIRST_BLOCK, LARGEST_BLOCK};
+use ipsec::limits::{first_block, largest_block};
 use ipsec::mutants::Mutant;
 use ipsec::record::{self, Block, ChildRecord, Guard, IkeRecord};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
@@ -51,7 +51,7 @@ pub(super) fn reserve(sas: &mut Sas, reserve: &Reserve) -> Result<Reserved, Refu
     }
     let mut reserved = Reserved::default();
     for wanted in &reserve.children {
-        let count = wanted.count.min(LARGEST_BLOCK);
+        let count = wanted.count.min(largest_block());
         let granted = sas.with_child(wanted.ike, wanted.child, |child| {
             child.claim(wanted.upto);
             if count == 0 && child.claimed.is_some() {
@@ -76,7 +76,7 @@ pub(super) fn renew(sas: &mut Sas, segment: Segment, epoch: Epoch) {
             child.claim_anew();
             if Mutant::OldBlock.lives() {
                 child.block.epoch = epoch;
-            } else if grant(child, epoch, FIRST_BLOCK).is_none() {
+            } else if grant(child, epoch, first_block()).is_none() {
                 child.block = Block { epoch, first: EspSeq(child.granted.0 + 1), last: child.granted };
             }
             assert_eq!(child.block.epoch, epoch, "no child is left in an older epoch");

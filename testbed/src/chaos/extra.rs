@@ -5,7 +5,7 @@
 //! | steady | nothing more | |
 //! | storm | guests that connect, rekey and go without a pause, and lose messages and send them twice | IKE windows, replies that are repeated |
 //! | fast | thousands of packets a second for one client | an SA that uses up block after block |
-//! | tiny | blocks of 8 to 64 numbers, a snapshot each 200 entries: a program of its own (feature `tiny`) | blocks used up, snapshots taken over |
+//! | tiny | blocks of 8 to 64 numbers, a snapshot each 200 entries (`ipsec::tiny`) | blocks used up, snapshots taken over |
 //! | moves | segments with tunnels move all the time while a fault lasts | planned moves beside takeovers |
 //! | idle | tunnels that say nothing | what nobody looks at must still be there |
 
@@ -53,11 +53,8 @@ pub enum Load {
 impl Load {
     pub const ALL: [Load; 6] = [Load::Steady, Load::Storm, Load::Fast, Load::Tiny, Load::Moves, Load::Idle];
 
-    /// What a seed chooses from: all that the program does as it is built.
-    const DRAWN: [Load; 5] = [Load::Steady, Load::Storm, Load::Fast, Load::Moves, Load::Idle];
-
     pub fn of_seed(seed: u64) -> Load {
-        Load::DRAWN[SeededRng::new(!seed).u32() as usize % Load::DRAWN.len()]
+        Load::ALL[SeededRng::new(!seed).u32() as usize % Load::ALL.len()]
     }
 
     pub fn word(self) -> &'static str {
@@ -219,10 +216,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_choose_every_load_that_needs_no_other_program() {
+    fn seeds_choose_every_load() {
         let drawn: Vec<Load> = (0..64).map(Load::of_seed).collect();
-        assert!(Load::DRAWN.iter().all(|load| drawn.contains(load)));
-        assert!(!drawn.contains(&Load::Tiny));
+        assert!(Load::ALL.iter().all(|load| drawn.contains(load)));
         assert_eq!(Load::of_seed(7), Load::of_seed(7));
     }
 

@@ -59,12 +59,12 @@ const HOLD: Duration = Duration::from_secs(4);
 const PATIENCE: Duration = Duration::from_secs(30);
 const FLOWING: usize = 10;
 
-/// Every fault here leaves a majority. In this last part of the fault it must serve every tunnel again.
+/// In this last part of a fault the majority that it leaves must serve every tunnel again.
 const SERVING: Duration = Duration::from_secs(1);
 
 /// How soon after the end of a fault everything must be as it was.
 const CONVERGED_WITHIN: Duration = Duration::from_secs(5);
-/// The same where a node has to join.
+/// Where that takes a join, which fetches the whole log, only the tunnels must be served so soon.
 const JOINED_WITHIN: Duration = Duration::from_secs(20);
 
 /// What the clients are called that come and go, or have other SAs in the end than at the beginning.
@@ -101,7 +101,7 @@ impl Plan {
         let mut strikes = Vec::new();
         let mut why = Ok(());
         for &nemesis in &self.strikes {
-            match nemesis.require() {
+            match nemesis.require(self.nodes) {
                 Ok(()) => strikes.push(nemesis),
                 Err(stop) => {
                     bed.note(format_args!("SKIPPED {}: {stop}", nemesis.word()));
@@ -210,13 +210,21 @@ fn round(
     poised.iter().try_for_each(Poised::release)?;
     extra.moves_by(cluster.present().first().map(|edge| cluster.node(*edge).tool()));
     std::thread::sleep(HOLD);
-    all_flow(pulses, Instant::now() - SERVING, Duration::ZERO).context("while the fault lasts")?;
-    let silence = pulses.iter().map(|pulse| pulse.longest_silence(strike.begun)).max().unwrap_or_default();
+    if nemesis.leaves_majority() {
+        all_flow(pulses, Instant::now() - SERVING, Duration::ZERO).context("while the fault lasts")?;
+    }
     let cut = cluster.fabric.damage().cut - damage.cut;
     extra.moves_by(None);
     let (healed, healed_us) = (Instant::now(), now_us());
     strike.end(cluster)?;
     all_flow(pulses, healed, PATIENCE)?;
+    let silence = pulses.iter().map(|pulse| pulse.longest_silence(strike.begun)).max().unwrap_or_default();
+    let served = pulses.iter().filter_map(|pulse| pulse.next_answer(healed)).max().unwrap_or_default();
+    ensure!(
+        served <= CONVERGED_WITHIN,
+        "a tunnel was served only {} ms after it was healed",
+        served.as_millis()
+    );
     cluster.wait_ready()?;
     cluster.wait_served()?;
     let converged = healed.elapsed();

@@ -12,9 +12,12 @@
 //!   starved           as many busy loops as nodes, which keep the switch from its work, too
 //!   rough, slow       frames lost, twice, corrupted, out of order; late, and not too many: on all ways
 //!   disk-slow         each flush of the leader's log takes a quarter of a second
-//!   disk-failing      a flush fails, or finds no room: the node must end by itself
+//!   disk-failing      a flush fails: the node must end by itself
+//!   disk-full         the same where it finds no room
 //!   clocks            hours ahead and hours behind, each on two nodes, and back
 //!   combined          one killed, one alone, one with a slow disk, one with another time of day, on a bad network
+//!   everything        one leaves; then, starved on a bad network, one is wiped, one killed, one stopped, and one is alone
+//!                     with a slow disk and another time of day: the only fault that leaves no majority
 //! ```
 
 use std::sync::Arc;
@@ -24,7 +27,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crypto::rng::Rng;
 
-use crate::outcome::{Context, Result};
+use crate::outcome::{Context, Result, Stop};
 use crate::world::cluster::{Cluster, Edge};
 use crate::world::disk::{Strain, Trouble};
 use crate::world::switch::Way;
@@ -43,6 +46,11 @@ const BAD: Way = Way {
 };
 
 const SLOW_DISK: Trouble = Trouble::Slow(Duration::from_millis(250));
+
+const NODES_FOR_SEVERAL: usize = 5;
+
+/// The faults of `everything` are up to so far apart: each meets the cluster while it deals with the one before.
+const APART_MS: u32 = 800;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,12 +72,14 @@ pub enum Nemesis {
     Slow,
     DiskSlow,
     DiskFailing,
+    DiskFull,
     Clocks,
     Combined,
+    Everything,
 }
 
 impl Nemesis {
-    pub const ALL: [Nemesis; 19] = [
+    pub const ALL: [Nemesis; 21] = [
         Nemesis::Halves,
         Nemesis::MajorityRing,
         Nemesis::Bridge,
@@ -87,8 +97,10 @@ impl Nemesis {
         Nemesis::Slow,
         Nemesis::DiskSlow,
         Nemesis::DiskFailing,
+        Nemesis::DiskFull,
         Nemesis::Clocks,
         Nemesis::Combined,
+        Nemesis::Everything,
     ];
 
     pub fn word(self) -> &'static str {
@@ -110,8 +122,10 @@ impl Nemesis {
             Nemesis::Slow => "slow",
             Nemesis::DiskSlow => "disk-slow",
             Nemesis::DiskFailing => "disk-failing",
+            Nemesis::DiskFull => "disk-full",
             Nemesis::Clocks => "clocks",
             Nemesis::Combined => "combined",
+            Nemesis::Everything => "everything",
         }
     }
 
@@ -131,9 +145,22 @@ impl Nemesis {
         )
     }
 
-    /// Skips by name where this machine lacks what it is done with.
-    pub fn require(self) -> Result {
-        if matches!(self, Nemesis::DiskSlow | Nemesis::DiskFailing | Nemesis::Combined) {
+    /// Whether it is several faults at once.
+    fn is_several(self) -> bool {
+        matches!(self, Nemesis::Combined | Nemesis::Everything)
+    }
+
+    /// Whether a majority is left that can serve while it lasts.
+    pub fn leaves_majority(self) -> bool {
+        self != Nemesis::Everything
+    }
+
+    /// Skips by name where this machine lacks what it is done with, or a cluster of so many nodes its victims.
+    pub fn require(self, nodes: usize) -> Result {
+        if self.is_several() && nodes < NODES_FOR_SEVERAL {
+            return Err(Stop::Skipped(format!("it takes {NODES_FOR_SEVERAL} nodes")));
+        }
+        if self.is_several() || matches!(self, Nemesis::DiskSlow | Nemesis::DiskFailing | Nemesis::DiskFull) {
             exec::require("strace")?;
         }
         if self.turns_clocks() {
@@ -144,12 +171,12 @@ impl Nemesis {
 
     /// Whether it turns clocks.
     pub fn turns_clocks(self) -> bool {
-        matches!(self, Nemesis::Clocks | Nemesis::Combined)
+        self.is_several() || self == Nemesis::Clocks
     }
 
     /// Whether a process ends in it and begins again on its data.
     pub fn restarts(self) -> bool {
-        matches!(self, Nemesis::Killed | Nemesis::DiskFailing | Nemesis::Combined)
+        self.is_several() || matches!(self, Nemesis::Killed | Nemesis::DiskFailing | Nemesis::DiskFull)
     }
 
     /// Whether somebody is sure to lose segments by it.
@@ -174,12 +201,12 @@ impl Nemesis {
 
     /// Whether a node joins before all is as it was.
     pub fn joins(self) -> bool {
-        matches!(self, Nemesis::Wiped | Nemesis::Gone)
+        matches!(self, Nemesis::Wiped | Nemesis::Gone | Nemesis::Everything)
     }
 
     /// Whether somebody may be held up between his last look at the clock and his last write.
     pub fn stops_processes(self) -> bool {
-        matches!(self, Nemesis::Stopped | Nemesis::Starved)
+        matches!(self, Nemesis::Stopped | Nemesis::Starved | Nemesis::Everything)
     }
 }
 
@@ -279,9 +306,9 @@ impl Strike {
                 ..Way::default()
             })?,
             Nemesis::DiskSlow => strain = Some(cluster.strain_disk(roles.leader, SLOW_DISK)?),
-            Nemesis::DiskFailing => {
+            Nemesis::DiskFailing | Nemesis::DiskFull => {
                 struck = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { roles.leader }];
-                let trouble = if rng.u32().is_multiple_of(2) { Trouble::Fails } else { Trouble::Full };
+                let trouble = if nemesis == Nemesis::DiskFailing { Trouble::Fails } else { Trouble::Full };
                 let strain = cluster.strain_disk(struck[0], trouble)?;
                 cluster.wait_end(struck[0])?;
                 strain.end()?;
@@ -292,13 +319,30 @@ impl Strike {
                 }
             }
             Nemesis::Combined => {
-                let [killed, alone, slow, astray] = [0, 1, 2, 3].map(|place| all[place % all.len()]);
+                let [killed, alone, slow, astray] = [0, 1, 2, 3].map(|place| all[place]);
                 (struck, silent) = (vec![killed], vec![alone]);
                 cluster.turn_clock(astray, 1)?;
                 strain = Some(cluster.strain_disk(slow, SLOW_DISK)?);
                 cluster.roughen(BAD)?;
                 cluster.sever(&apart(&all, &silent), &silent)?;
                 cluster.kill(killed)?;
+            }
+            Nemesis::Everything => {
+                let [gone, wiped, killed, stopped, alone] = [0, 1, 2, 3, 4].map(|place| all[place]);
+                struck = vec![gone, wiped, killed, stopped];
+                cluster.leave(gone)?;
+                cluster.turn_clock(alone, 1)?;
+                strain = Some(cluster.strain_disk(alone, SLOW_DISK)?);
+                cluster.roughen(BAD)?;
+                starving = Some(Starving::begin(all.len())?);
+                let mut a_moment =
+                    || std::thread::sleep(Duration::from_millis((rng.u32() % APART_MS).into()));
+                cluster.wipe(wiped)?;
+                a_moment();
+                cluster.kill(killed)?;
+                a_moment();
+                cluster.pause(stopped)?;
+                cluster.sever(&apart(&all, &[alone]), &[])?;
             }
         }
         Ok(Strike { nemesis, roles, begun, begun_us, silent, struck, starving, strain })
@@ -312,7 +356,7 @@ impl Strike {
             cluster.edges().try_for_each(|edge| cluster.turn_clock(edge, 0))?;
         }
         match self.nemesis {
-            Nemesis::Killed | Nemesis::DiskFailing => {
+            Nemesis::Killed | Nemesis::DiskFailing | Nemesis::DiskFull => {
                 self.struck.iter().try_for_each(|&edge| cluster.restart(edge))
             }
             Nemesis::Stopped => self.struck.iter().try_for_each(|&edge| cluster.resume(edge)),
@@ -322,6 +366,15 @@ impl Strike {
             Nemesis::Combined => {
                 cluster.heal()?;
                 self.struck.iter().try_for_each(|&edge| cluster.restart(edge))
+            }
+            Nemesis::Everything => {
+                let [gone, wiped, killed, stopped] = [0, 1, 2, 3].map(|place| self.struck[place]);
+                cluster.fabric.heal()?;
+                cluster.resume(stopped)?;
+                cluster.restart(killed)?;
+                cluster.wait_ready()?;
+                cluster.replace(wiped)?;
+                cluster.join(gone)
             }
             _ => cluster.heal(),
         }

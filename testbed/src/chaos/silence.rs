@@ -42,6 +42,8 @@ pub fn check(bed: &Bed, cluster: &Cluster, seen: &Seen, rounds: &[Round]) -> Res
             let text = format!("{name}: {edge} was silent after {} ms", after_us / 1_000);
             ensure!(after_us < SILENT_WITHIN_US, "{text}");
             bed.note(format_args!("{text}"));
+        } else {
+            bed.note(format_args!("{name}: who was cut off sent nothing more"));
         }
     }
     Ok(())

@@ -29,22 +29,38 @@ struct Form {
     octets: Vec<u8>,
 }
 
+impl Default for Search {
+    fn default() -> Search {
+        Search { forms: HashMap::new(), begins: vec![false; 1 << 16], report: Report::default() }
+    }
+}
+
 impl Search {
-    /// Secrets with their names; those shorter than 16 octets are left out.
+    /// Secrets with their names.
     pub fn new(secrets: impl IntoIterator<Item = (String, Vec<u8>)>) -> Search {
-        let mut search =
-            Search { forms: HashMap::new(), begins: vec![false; 1 << 16], report: Report::default() };
-        for (name, secret) in secrets {
-            let Some(head) = secret.get(..COMPARED) else { continue };
-            let (lower, upper) = (hex::encode(head), hex::encode_upper(head));
-            for octets in [head.to_vec(), lower.into_bytes(), upper.into_bytes()] {
-                search.begins[begin(&octets)] = true;
-                let mut key = [0; KEY_LEN];
-                key.copy_from_slice(&octets[..KEY_LEN]);
-                search.forms.entry(key).or_default().push(Form { name: name.clone(), octets });
+        let mut search = Search::default();
+        secrets.into_iter().for_each(|(name, secret)| search.learn(&name, &secret));
+        search
+    }
+
+    /// One more secret. One that is known, or shorter than 16 octets, is left out.
+    pub fn learn(&mut self, name: &str, secret: &[u8]) {
+        let Some(head) = secret.get(..COMPARED) else { return };
+        let (lower, upper) = (hex::encode(head), hex::encode_upper(head));
+        for octets in [head.to_vec(), lower.into_bytes(), upper.into_bytes()] {
+            self.begins[begin(&octets)] = true;
+            let mut key = [0; KEY_LEN];
+            key.copy_from_slice(&octets[..KEY_LEN]);
+            let forms = self.forms.entry(key).or_default();
+            if forms.iter().all(|form| form.octets != octets) {
+                forms.push(Form { name: name.to_owned(), octets });
             }
         }
-        search
+    }
+
+    /// What was found since this was last asked.
+    pub fn take_found(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.report.violations)
     }
 
     /// Looks through the octets of one place.

@@ -18,10 +18,15 @@ pub(super) const LIST: &[Scenario] = &[
     },
     Scenario {
         name: "n3-disks",
-        what: "five nodes: the leader's disk is slow, another's fails (strace)",
+        what: "five nodes: the leader's disk is slow, others fail and are full (strace)",
         run: disks,
     },
     Scenario { name: "n4-clocks", what: "five nodes: hours ahead and behind (libfaketime)", run: clocks },
+    Scenario {
+        name: "n5-tiny",
+        what: "five nodes whose blocks run out all the time; a newcomer begins with a snapshot",
+        run: tiny,
+    },
 ];
 
 const NODES: usize = 5;
@@ -56,11 +61,15 @@ fn faults(bed: &Bed) -> Result {
 }
 
 fn disks(bed: &Bed) -> Result {
-    run(bed, 3, &[Nemesis::DiskSlow, Nemesis::DiskFailing], Load::Moves)
+    run(bed, 3, &[Nemesis::DiskSlow, Nemesis::DiskFailing, Nemesis::DiskFull], Load::Moves)
 }
 
 fn clocks(bed: &Bed) -> Result {
     run(bed, 4, &[Nemesis::Clocks], Load::Fast)
+}
+
+fn tiny(bed: &Bed) -> Result {
+    run(bed, 5, &[Nemesis::OwnerAlone, Nemesis::Wiped], Load::Tiny)
 }
 
 fn run(bed: &Bed, seed: u64, strikes: &[Nemesis], load: Load) -> Result {

@@ -18,7 +18,7 @@ use super::netns::Netns;
 use super::site::Site;
 use super::{INNER_DEVICE, INSIDE, INSIDE6, OUTER_DEVICE, SERVICE, World, eventually, http};
 use crate::ensure;
-use crate::outcome::{Context, Result, Stop};
+use crate::outcome::{Context, Result};
 
 /// How long a daemon may take to be there; a debug build on a busy machine is slow.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ pub enum Build {
     Current,
     /// The same, told to be of the next cluster version (`raft::state::speaks`).
     Next,
-    /// With the feature `tiny`.
+    /// The same, told to make its blocks and snapshots tiny (`ipsec::tiny`).
     Tiny,
 }
 
@@ -75,22 +75,6 @@ pub struct Told {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
-}
-
-impl Build {
-    /// Beside this program.
-    fn program(self) -> Result<PathBuf> {
-        let name = match self {
-            Build::Current | Build::Next => "pontoon",
-            Build::Tiny => "pontoon-tiny",
-        };
-        let own = exec::own_program()?;
-        let folder = own.parent().context("a folder")?;
-        let candidates = [folder.join(name), folder.join("..").join(name)];
-        let missing =
-            || Stop::Failed(format!("the program `{name}` is not built; cargo netns, or chaos, builds it"));
-        candidates.into_iter().find(|path| path.is_file()).ok_or_else(missing)
-    }
 }
 
 impl Pontoon {
@@ -126,12 +110,14 @@ impl Pontoon {
     }
 
     fn run(&mut self) -> Result {
-        let mut command = self.inside(&self.build.program()?);
+        let mut command = self.inside(&program()?);
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
         command.env("RUST_BACKTRACE", "1").env("RUST_LOG", LOG_FILTER);
-        if self.build == Build::Next {
-            command.env("PONTOON_NEXT_VERSION", "1");
-        }
+        command.envs(match self.build {
+            Build::Current => None,
+            Build::Next => Some(("PONTOON_NEXT_VERSION", "1")),
+            Build::Tiny => Some(("PONTOON_TINY", "1")),
+        });
         if self.machine.own_clock {
             clock::give(&mut command, &self.clock())?;
         }
@@ -193,7 +179,7 @@ impl Pontoon {
         self.run()
     }
 
-    /// Puts another build on the machine: the next start and the next command are of it.
+    /// Puts another build on the machine: the next start is of it.
     pub fn install(&mut self, build: Build) {
         self.build = build;
     }
@@ -240,7 +226,6 @@ impl Pontoon {
             name: self.machine.name.clone(),
             namespace: self.machine.namespace.clone(),
             socket: self.machine.dir.join("control.sock"),
-            build: self.build,
         }
     }
 
@@ -349,12 +334,11 @@ pub struct Tool {
     pub name: String,
     namespace: Arc<Netns>,
     socket: PathBuf,
-    build: Build,
 }
 
 impl Tool {
     fn command(&self, arguments: &[&str]) -> Result<Command> {
-        let mut command = inside(&self.namespace, &self.build.program()?);
+        let mut command = inside(&self.namespace, &program()?);
         command.arg("--socket").arg(&self.socket).args(arguments);
         Ok(command)
     }
@@ -403,7 +387,11 @@ profile  = "{profile}"
 
 /// The built program beside this one.
 pub fn program() -> Result<PathBuf> {
-    Build::Current.program()
+    let own = exec::own_program()?;
+    let folder = own.parent().context("a folder")?;
+    let candidates = [folder.join("pontoon"), folder.join("../pontoon")];
+    let found = candidates.into_iter().find(|path| path.is_file());
+    found.context("the program `pontoon` is not built; cargo netns, or chaos, builds it")
 }
 
 /// True for namespaces that still have our TUN device.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::netns::Netns;
 use super::{SERVER, echo, eventually};
 use crate::ensure;
+use crate::lanes::side_by_side;
 use crate::outcome::{Context, Result};
 
 /// How long an answer may take before it counts as lost.
@@ -45,11 +46,14 @@ pub struct Counted {
 impl Counted {
     /// Of several series together.
     pub fn all(pulses: &[Pulse]) -> Counted {
-        pulses.iter().map(Pulse::count).fold(Counted::default(), |sum, one| Counted {
-            sent: sum.sent + one.sent,
-            lost: sum.lost + one.lost,
-            doubled: sum.doubled + one.doubled,
-        })
+        side_by_side(pulses.len(), pulses.iter(), Pulse::count).into_iter().fold(
+            Counted::default(),
+            |sum, one| Counted {
+                sent: sum.sent + one.sent,
+                lost: sum.lost + one.lost,
+                doubled: sum.doubled + one.doubled,
+            },
+        )
     }
 }
 
@@ -97,6 +101,11 @@ impl Pulse {
             let first = answers.at.partition_point(|&at| at < since).saturating_sub(1);
             answers.at[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
         })
+    }
+
+    /// How long after that moment the next answer came.
+    pub fn next_answer(&self, after: Instant) -> Option<Duration> {
+        self.with(|answers| Some(*answers.at.get(answers.at.partition_point(|&at| at < after))? - after))
     }
 
     /// All datagrams so far, once those on their way have had their time. Sending stops for as long.
