@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use ipsec::mutants::Mutant;
 use raft::store::Obituary;
 use raft::store::identity::{DataDir, Identity, Phase};
 use raft::store::seal::Vault;
@@ -28,6 +29,7 @@ struct Content {
     entries: BTreeMap<u64, Entry>,
 }
 
+#[derive(Clone)]
 enum Op {
     Append(Vec<Entry>),
     Vote(Vote),
@@ -117,13 +119,17 @@ impl Disk {
                 Op::Append(mut entries) if torn => {
                     let whole = platter.dice.index(entries.len() + 1);
                     entries.truncate(whole);
-                    platter.synced.run(Op::Append(entries));
+                    platter.sync(Op::Append(entries));
                 }
-                op => platter.synced.run(op),
+                op => platter.sync(op),
             }
         }
         platter.flushing = None;
         platter.failed = false;
+        // What the real log comes to under this mutant.
+        if Mutant::LostVote.lives() {
+            platter.synced.bounds.vote = None;
+        }
         platter.seen = platter.synced.clone();
     }
 
@@ -141,7 +147,7 @@ impl Disk {
             }
             let mut done = Vec::new();
             for Queued { op, done: told } in platter.queue.drain(..taken).collect::<Vec<_>>() {
-                platter.synced.run(op);
+                platter.sync(op);
                 done.extend(told);
             }
             platter.begin(now);
@@ -152,6 +158,13 @@ impl Disk {
 }
 
 impl Platter {
+    fn sync(&mut self, op: Op) {
+        if let Op::Append(entries) = &op {
+            self.judge.lock().flushed(entries);
+        }
+        self.synced.run(op);
+    }
+
     fn begin(&mut self, now: u64) {
         if self.flushing.is_none() && !self.failed && !self.queue.is_empty() {
             let (least, most) = self.health.flush_ms;
@@ -184,18 +197,6 @@ impl Content {
     }
 }
 
-impl Clone for Op {
-    fn clone(&self) -> Op {
-        match self {
-            Op::Append(entries) => Op::Append(entries.clone()),
-            Op::Vote(vote) => Op::Vote(*vote),
-            Op::Committed(committed) => Op::Committed(*committed),
-            Op::Truncate(after) => Op::Truncate(*after),
-            Op::Purge(upto) => Op::Purge(*upto),
-        }
-    }
-}
-
 impl Disk {
     fn enqueue(&self, op: Op, done: Option<Done>) {
         let mut platter = self.lock();
@@ -214,6 +215,11 @@ impl LogStore for Disk {
     }
 
     fn append(&self, entries: Vec<Entry>, done: Done) {
+        // As the real log does, for which this one stands.
+        if Mutant::EarlyFlush.lives() {
+            self.enqueue(Op::Append(entries), None);
+            return done(Ok(()));
+        }
         self.enqueue(Op::Append(entries), Some(done));
     }
 

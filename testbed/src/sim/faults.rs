@@ -37,6 +37,10 @@ pub enum Fault {
     OneWay(Host, Host),
     /// Loss, delay, repetition on all ways.
     Rough,
+    /// All that the others send to it comes so many milliseconds late: around the length of a lease.
+    HearsLate(Host, u64),
+    /// The same with all that it sends.
+    HeardLate(Host, u64),
     SlowDisk(Host),
     /// Every write fails; the process ends with the first one.
     BadDisk(Host),
@@ -52,7 +56,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const KINDS: usize = 15;
+    pub const KINDS: usize = 17;
 
     pub fn name(self) -> &'static str {
         match self {
@@ -64,6 +68,8 @@ impl Fault {
             Fault::MajorityRing => "majority-ring",
             Fault::OneWay(..) => "one-way",
             Fault::Rough => "rough",
+            Fault::HearsLate(..) => "hears-late",
+            Fault::HeardLate(..) => "heard-late",
             Fault::SlowDisk(_) => "slow-disk",
             Fault::BadDisk(_) => "bad-disk",
             Fault::ClockJump(..) => "clock-jump",
@@ -83,6 +89,7 @@ impl World {
             self.faults.extract_if(.., |(until, _)| *until <= now).map(|(_, fault)| fault).collect();
         for fault in over {
             self.tell("end of", format!("{fault:?}"));
+            self.judge.lock().search_files(&self.dir);
             self.end(fault);
         }
         if now < self.next_fault {
@@ -134,6 +141,8 @@ impl World {
             11 => Fault::Compact(host),
             12 => Fault::Drain(host),
             13 => Fault::Leave(host),
+            14 => Fault::HearsLate(host, stretched(self.dice.between(20, 150))),
+            15 => Fault::HeardLate(host, stretched(self.dice.between(20, 300))),
             _ => Fault::LostDisk(host),
         }
     }
@@ -172,6 +181,8 @@ impl World {
                 }
                 self.clients_way = rough;
             }
+            Fault::HearsLate(host, ms) => self.delay_to(host, (ms, ms)),
+            Fault::HeardLate(host, ms) => self.delay_from(host, (ms, ms)),
             Fault::SlowDisk(host) => {
                 let most = stretched(self.dice.between(10, 200));
                 self.hosts[host].disk.set_health(Health { flush_ms: (5, most), broken: false });
@@ -216,6 +227,8 @@ impl World {
                 }
                 self.clients_way = Way::GOOD;
             }
+            Fault::HearsLate(host, _) => self.delay_to(host, Way::GOOD.delay_ms),
+            Fault::HeardLate(host, _) => self.delay_from(host, Way::GOOD.delay_ms),
             Fault::SlowDisk(host) => self.hosts[host].disk.set_health(Health::GOOD),
             Fault::BadDisk(host) => {
                 self.hosts[host].disk.set_health(Health::GOOD);
@@ -231,6 +244,14 @@ impl World {
     fn cut_power(&mut self, host: Host) {
         self.hosts[host].kill(self.now);
         self.network.lock().set_life(host, Life::Off);
+    }
+
+    fn delay_to(&mut self, host: Host, delay_ms: (u64, u64)) {
+        self.network.lock().ways.iter_mut().for_each(|from| from[host].delay_ms = delay_ms);
+    }
+
+    fn delay_from(&mut self, host: Host, delay_ms: (u64, u64)) {
+        self.network.lock().ways[host].iter_mut().for_each(|way| way.delay_ms = delay_ms);
     }
 
     fn sever(&mut self, parted: impl Fn(Host, Host) -> bool) {

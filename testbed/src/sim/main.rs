@@ -8,7 +8,7 @@
 //!   lobby     how machines join             life     what a node does from its start on, to its end
 //!   guest     a client                      profile  how fast it all goes
 //!   world     the run                       faults   what goes wrong          judge   what must hold, at every step
-//!   series    many runs, and their totals
+//!   series    many runs, and their totals  sabotage what the judge must find
 //! ```
 //!
 //! A program of its own, since `kernel` takes the place of three functions of the C library. Each run is a process: what
@@ -28,6 +28,7 @@ mod links;
 mod lobby;
 mod network;
 mod profile;
+mod sabotage;
 mod series;
 mod world;
 
@@ -69,6 +70,9 @@ struct Arguments {
     /// Also plant a fault for each invariant, which its judge must find
     #[arg(long)]
     planted: bool,
+    /// Also have the nodes leave out one rule after the other, until a judge objects
+    #[arg(long)]
+    mutants: bool,
     /// One run of a series: its outcome as JSON
     #[arg(long, hide = true)]
     alone: bool,
@@ -86,7 +90,7 @@ fn log_nodes(filter: String) {
 }
 
 fn main() -> ExitCode {
-    let Arguments { seed, log, from, seeds, twice, storm, profile, planted, alone, plant } =
+    let Arguments { seed, log, from, seeds, twice, storm, profile, planted, mutants, alone, plant } =
         Arguments::parse();
     profile.choose();
     if let Some(filter) = log {
@@ -103,7 +107,11 @@ fn main() -> ExitCode {
             println!("{run}");
             run.violations.is_empty()
         }
-        None => Plan { from, seeds, twice, storm, planted }.carry_out(),
+        None => {
+            Plan { from, seeds, twice, storm }.carry_out()
+                && (!planted || sabotage::find_planted(from))
+                && (!mutants || sabotage::catch_mutants())
+        }
     };
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -120,6 +120,8 @@ pub struct Network {
     members: Vec<Option<(Subject, Attachment)>>,
     pub ways: Vec<Vec<Way>>,
     pub addresses: Vec<SocketAddr>,
+    /// Datagrams between nodes that the judge has not seen yet.
+    pub tapped: Vec<Vec<u8>>,
     lines: Vec<Vec<Line>>,
     inboxes: Vec<BTreeMap<(u64, u64), Parcel>>,
     sessions: BTreeMap<u64, (Host, Arc<Session>)>,
@@ -154,6 +156,7 @@ impl Shared {
             sessions: BTreeMap::new(),
             dice: Dice::of(seed, "network"),
             sent: 0,
+            tapped: Vec::new(),
         })))
     }
 
@@ -205,6 +208,13 @@ impl Network {
         let Some(host) = self.addresses.iter().position(|address| *address == to) else { return };
         let (way, from) = (self.ways[from][host], self.addresses[from]);
         self.datagram(way, host, || Parcel::Frame { from, octets: octets.clone() });
+        self.tapped.push(octets);
+    }
+
+    /// Whether its process runs, and no way leads to it.
+    pub fn is_deaf(&self, host: Host) -> bool {
+        let mut others = self.ways.iter().enumerate().filter(|(from, _)| *from != host);
+        self.lives[host] == Life::Runs && others.all(|(_, ways)| ways[host].severed)
     }
 
     /// Sends a datagram over a way, as often as that is so good to pass it on.

@@ -5,11 +5,13 @@ use std::fmt;
 use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
+use testbed::lanes::{processors, side_by_side};
 
 use super::faults::Fault;
-use super::judge::Invariant;
+use super::judge::{Invariant, listen_for_panics};
 use super::kernel;
 use super::profile::{stretched, timing};
+use super::sabotage::Sabotage;
 use super::world::World;
 
 const MS_PER_HOUR: f64 = 3_600_000.0;
@@ -17,8 +19,8 @@ const MS_PER_HOUR: f64 = 3_600_000.0;
 /// Seconds with faults from which on a series must have seen everything.
 const LONG_S: u64 = 300;
 
-/// Runs with a planted fault are short: it is there from the beginning.
-const PLANTED_STORM: u64 = 5;
+/// One seed of so many has tiny blocks and snapshots: no guest lives to the end of a block of the usual size.
+const TINY_EACH: u64 = 4;
 
 /// What one run came to.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -31,6 +33,7 @@ pub struct Run {
     pub packets: u64,
     pub commits: u64,
     pub takeovers: u64,
+    pub reservations: u64,
     pub departures: u64,
     pub successors: u64,
     pub connects: u64,
@@ -47,13 +50,16 @@ pub struct Plan {
     pub seeds: u64,
     pub twice: u64,
     pub storm: u64,
-    pub planted: bool,
 }
 
 impl Run {
     /// Runs here and now: the first and only run of this process.
     pub fn of(seed: u64, storm: u64, plant: Option<Invariant>, tells: bool) -> Run {
         let dir = tempfile::tempdir().expect("there is room for a directory");
+        if seed.is_multiple_of(TINY_EACH) {
+            ipsec::tiny::turn_on();
+        }
+        listen_for_panics();
         kernel::begin(seed);
         let mut world = World::new(seed, dir.path(), tells);
         if let Some(fault) = plant {
@@ -70,6 +76,7 @@ impl Run {
             packets: judge.packets,
             commits: judge.commits,
             takeovers: judge.takeovers,
+            reservations: judge.reservations,
             departures: judge.departures,
             successors: judge.successors,
             connects: sum(|guest| guest.connects),
@@ -89,16 +96,18 @@ impl Run {
     }
 
     /// In a process of its own. A process that ends otherwise is a violation, too.
-    fn elsewhere(seed: u64, storm: u64, plant: Option<Invariant>) -> Run {
+    pub fn elsewhere(seed: u64, storm: u64, sabotage: Option<Sabotage>) -> Run {
         // Also when the program was built anew meanwhile.
         let mut command = Command::new("/proc/self/exe");
         command.args([&seed.to_string(), "--alone", "--storm", &storm.to_string()]);
         command.args(["--profile", timing().raft.profile]);
-        if let Some(fault) = plant {
-            command.args(["--plant", &format!("{fault:?}")]);
-        }
+        match sabotage {
+            Some(Sabotage::Planted(fault)) => command.args(["--plant", &format!("{fault:?}")]),
+            Some(Sabotage::Mutant(mutant)) => command.env("PONTOON_MUTANT", (mutant as usize).to_string()),
+            None => &mut command,
+        };
         let output = command.stderr(Stdio::piped()).output();
-        let broken = |why: String| Run { seed, violations: vec![("Crash".into(), why)], ..Run::default() };
+        let broken = |why: String| Run { seed, violations: vec![("S24".into(), why)], ..Run::default() };
         match output {
             Ok(output) => serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
                 broken(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
@@ -107,12 +116,18 @@ impl Run {
         }
     }
 
+    /// Whether this invariant is the first that does not hold.
+    pub fn breaks(&self, invariant: Invariant) -> bool {
+        self.violations.first().is_some_and(|(found, _)| *found == format!("{invariant:?}"))
+    }
+
     fn add(&mut self, other: Run) {
         self.simulated_ms += other.simulated_ms;
         self.processor_ms += other.processor_ms;
         self.packets += other.packets;
         self.commits += other.commits;
         self.takeovers += other.takeovers;
+        self.reservations += other.reservations;
         self.departures += other.departures;
         self.successors += other.successors;
         self.connects += other.connects;
@@ -132,6 +147,7 @@ impl Run {
         }
         for (what, count) in [
             ("a takeover", self.takeovers),
+            ("a further block", self.reservations),
             ("a node that has left", self.departures),
             ("a node in the place of a dead one", self.successors),
         ] {
@@ -146,53 +162,34 @@ impl Run {
 impl Plan {
     /// Runs all seeds and prints the totals, and of each that fails its violations. True when none does.
     pub fn carry_out(self) -> bool {
-        let Plan { from, seeds, twice, storm, planted } = self;
+        let Plan { from, seeds, twice, storm } = self;
+        let runs = side_by_side(processors(), from..from + seeds, |seed| self.run(seed));
+        let failed = runs.iter().filter(|run| !run.violations.is_empty()).count();
         let mut total = Run::default();
-        let mut failed = 0;
-        for seed in from..from + seeds {
-            let mut run = Run::elsewhere(seed, storm, None);
-            if seed - from < twice {
-                let again = Run::elsewhere(seed, storm, None);
-                if again.digest != run.digest {
-                    run.violations
-                        .push(("Replay".into(), "the second run of this seed was another one".into()));
-                }
-            }
-            if !run.violations.is_empty() {
-                failed += 1;
-                println!(
-                    "seed {seed} fails; `cargo sim {seed} --storm {storm} --profile {}` tells what happens",
-                    timing().raft.profile
-                );
-                run.violations.iter().for_each(|(_, what)| println!("  {what}"));
-            }
-            total.add(run);
-        }
+        runs.into_iter().for_each(|run| total.add(run));
         println!("{seeds} seeds, {twice} of them twice, {failed} failed");
         println!("{total}");
         let missed = if seeds * storm >= stretched(LONG_S) { total.missed() } else { Vec::new() };
         if !missed.is_empty() {
             println!("never seen: {}", missed.join(", "));
         }
-        failed == 0 && missed.is_empty() && (!planted || find_planted(from))
+        failed == 0 && missed.is_empty()
     }
-}
 
-/// Each judge must find the fault that is planted for it.
-fn find_planted(seed: u64) -> bool {
-    let missed: Vec<Invariant> = Invariant::PLANTED
-        .into_iter()
-        .filter(|fault| {
-            let run = Run::elsewhere(seed, stretched(PLANTED_STORM), Some(*fault));
-            run.violations.first().is_none_or(|(found, _)| *found != format!("{fault:?}"))
-        })
-        .collect();
-    println!(
-        "planted faults: {} of {} found; missed: {missed:?}",
-        Invariant::PLANTED.len() - missed.len(),
-        Invariant::PLANTED.len()
-    );
-    missed.is_empty()
+    /// One seed. That it fails is told at once: a series may take hours.
+    fn run(self, seed: u64) -> Run {
+        let Plan { from, twice, storm, .. } = self;
+        let mut run = Run::elsewhere(seed, storm, None);
+        if seed - from < twice && Run::elsewhere(seed, storm, None).digest != run.digest {
+            run.violations.push(("Replay".into(), "the second run of this seed was another one".into()));
+        }
+        if !run.violations.is_empty() {
+            let replay = format!("cargo sim {seed} --storm {storm} --profile {}", timing().raft.profile);
+            let violations: Vec<&str> = run.violations.iter().map(|(_, what)| what.as_str()).collect();
+            println!("seed {seed} fails; `{replay}` tells what happens\n  {}", violations.join("\n  "));
+        }
+        run
+    }
 }
 
 impl fmt::Display for Run {
@@ -203,10 +200,11 @@ impl fmt::Display for Run {
         writeln!(f, "faults: {}", faults.join(", "))?;
         writeln!(
             f,
-            "{} packets to clients judged, {} entries, {} takeovers, {} nodes left, {} replaced, {} connections, {} answers, {} packets came twice after a crash",
+            "{} packets to clients judged, {} entries, {} takeovers, {} further blocks, {} nodes left, {} replaced, {} connections, {} answers, {} packets came twice after a crash",
             self.packets,
             self.commits,
             self.takeovers,
+            self.reservations,
             self.departures,
             self.successors,
             self.connects,

@@ -11,8 +11,9 @@
 use std::collections::btree_map::OccupiedEntry;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crypto::Secret;
 use ipsec::types::{Millis, Segment};
 use raft::state::{Command, Configure, Draining, NodeId};
 
@@ -49,6 +50,8 @@ pub struct World {
     /// Between the guests and the service address.
     pub clients_way: Way,
     pub guests: Vec<Guest>,
+    /// With the data directories of all nodes.
+    pub dir: PathBuf,
     lobby: Lobby,
     mail: BTreeMap<(u64, u64), Mail>,
     mailed: u64,
@@ -102,6 +105,7 @@ impl World {
             counts: BTreeMap::new(),
             clients_way: Way::GOOD,
             guests,
+            dir: dir.to_owned(),
             lobby,
             mail: BTreeMap::new(),
             mailed: 0,
@@ -124,7 +128,11 @@ impl World {
             }
             return;
         }
-        self.tell("formed", format!("{} nodes, {} guests", self.hosts.len(), self.guests.len()));
+        let blocks = ipsec::limits::first_block();
+        self.tell(
+            "formed",
+            format!("{} nodes, {} guests, blocks of {blocks}", self.hosts.len(), self.guests.len()),
+        );
         self.pass(CALM_MS, |_| false);
         let end = self.now + storm_ms;
         self.next_fault = self.now;
@@ -133,6 +141,7 @@ impl World {
             self.tick();
         }
         self.settle();
+        self.judge.lock().search_files(&self.dir);
     }
 
     /// Makes a cluster of all machines, and gives it its configuration.
@@ -145,7 +154,8 @@ impl World {
         let configure = Configure {
             expected_revision: 0,
             toml: GATEWAY_TOML.into(),
-            files: BTreeMap::new(),
+            // Several, so that they have an order.
+            files: ["a", "b", "c"].map(|name| (name.to_owned(), Secret::from_slice(name.as_bytes()))).into(),
             comment: String::new(),
             at: Millis(1),
             by: "edge-1".into(),
@@ -244,17 +254,19 @@ impl World {
 
     pub fn tick(&mut self) {
         self.now += steps(1);
-        let (whole, processes) = {
+        let (whole, processes, tapped) = {
             let mut network = self.network.lock();
             network.now = self.now;
             network.tend();
-            (network.is_whole(), network.processes())
+            (network.is_whole(), network.processes(), std::mem::take(&mut network.tapped))
         };
         {
             let mut judge = self.judge.lock();
             judge.now = self.now;
+            judge.hear_of_panics();
             judge.is_whole(whole);
             judge.remember(processes);
+            tapped.iter().for_each(|frame| judge.overhear(frame));
         }
         let mut sent = Vec::new();
         for host in 0..self.hosts.len() {
@@ -371,6 +383,8 @@ impl World {
         for (_, member) in &members {
             self.judge.lock().has_applied(member.cluster.node(), member.cluster.state().applied());
         }
+        let deaf = members.iter().filter(|(host, _)| self.network.lock().is_deaf(*host));
+        self.judge.lock().are_deaf(deaf.map(|(_, it)| (it.cluster.node(), it.cluster.status().term)));
         let holds = |(_, member): &&(usize, Member)| member.routes.to(Segment(0)).is_some();
         let holders: Vec<usize> = members.iter().filter(holds).map(|(host, _)| *host).collect();
         if let Some(&next) = holders.iter().find(|host| **host != self.holder)

@@ -85,6 +85,7 @@ impl Judge {
     pub fn outer(&mut self, node: NodeId, port: u16, to: SocketAddr, datagram: &[u8]) {
         self.packets += 1;
         self.note(node.0, datagram);
+        self.overhear(datagram);
         if self.tells(datagram) {
             self.object(Invariant::I8, format!("node {node}: an inner packet in clear to {to}"));
         }

@@ -2,11 +2,12 @@
 //! which invariant does not hold.
 //!
 //! ```text
-//!   first commit of an entry ─> a state of its own, always ahead of all nodes ─┬─ records   I4  I9  I11
-//!                                                                              ├─ nodes     I10
+//!   first commit of an entry ─> a state of its own, always ahead of all nodes ─┬─ records   I4  I6  I9  I11
+//!                                                                              ├─ nodes     I5  I10
 //!   packets to clients ────────────────────────────────────────────────────────┼─ esp       I1  I2  I5  I6
 //!                                                                              ├─ ike       I1  I3
-//!   packets to the protected network, and to a client's programs ──────────────┴─ inner     I7  I8
+//!   packets to the protected network, and to a client's programs ──────────────┼─ inner     I7  I8
+//!   all datagrams, and the files of the nodes ─────────────────────────────────┴─ secrets   I12
 //! ```
 //!
 //! It applies the log by the nodes' own `raft::state`, which has tests of its own, and knows nothing else of a node.
@@ -14,16 +15,20 @@
 mod esp;
 mod ike;
 mod inner;
+mod nodes;
 mod records;
+mod secrets;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft::state::{Command, NodeId, Refusal, State, VotersAt};
+use raft::state::{Command, Refusal, State, VotersAt};
 use raft::store::{Entry, LogId, Payload};
+use testbed::checkers::s22_secrets::Search;
 
 use crate::profile::{steps, timing};
 
@@ -63,6 +68,14 @@ pub enum Invariant {
     I10,
     /// Strangers write nothing to the log.
     I11,
+    /// No key is in clear in a file or between nodes.
+    I12,
+    /// Nothing panics, not even a task that nobody waits for.
+    S24,
+    /// Who hears nobody begins no term: he would depose a sound leader when he is back (Ongaro 2014, 9.6).
+    PreVote,
+    /// What is committed is on the disks of a majority.
+    Durable,
     /// One entry an index, for ever.
     Log,
     /// When all is well again, all work again.
@@ -71,7 +84,7 @@ pub enum Invariant {
 
 impl Invariant {
     /// Those for which a fault can be planted.
-    pub const PLANTED: [Invariant; 11] = [
+    pub const PLANTED: [Invariant; 12] = [
         Invariant::I1,
         Invariant::I2,
         Invariant::I3,
@@ -83,6 +96,7 @@ impl Invariant {
         Invariant::I9,
         Invariant::I10,
         Invariant::I11,
+        Invariant::I12,
     ];
 
     pub fn parse(name: &str) -> Result<Invariant, String> {
@@ -112,6 +126,8 @@ pub struct Judge {
     pub packets: u64,
     pub commits: u64,
     pub takeovers: u64,
+    /// Entries that gave an owner further numbers.
+    pub reservations: u64,
     /// Nodes that have left, and those that have taken the place of a dead one.
     pub departures: u64,
     pub successors: u64,
@@ -127,6 +143,8 @@ pub struct Judge {
     esp: esp::Book,
     ike: ike::Book,
     inner: inner::Book,
+    nodes: nodes::Book,
+    secrets: Search,
     strangers: BTreeSet<SocketAddr>,
     planted: Option<Invariant>,
 }
@@ -154,6 +172,13 @@ impl Judge {
     pub fn object(&mut self, invariant: Invariant, what: impl Into<String>) {
         if self.violations.len() < KEPT {
             self.violations.push(Violation { at: self.now, invariant, what: what.into() });
+        }
+    }
+
+    /// Objects to what has panicked since `listen_for_panics`.
+    pub fn hear_of_panics(&mut self) {
+        for what in PANICS.take() {
+            self.object(Invariant::S24, what);
         }
     }
 
@@ -200,6 +225,7 @@ impl Judge {
             // Entry 0 is Raft's own; what a node has only in a snapshot another one has told before.
             let Some(entry) = entries.get(&index) else { return };
             self.log.insert(index, entry.id);
+            self.is_durable(entry);
             self.commits += 1;
             self.digest.write_u64(index);
             match &entry.payload {
@@ -224,29 +250,21 @@ impl Judge {
         self.digest.write(command.kind().as_bytes());
         if outcome.result.is_ok() {
             match command {
+                Command::Reserve(_) => self.reservations += 1,
                 Command::RemoveMember { .. } => self.departures += 1,
                 Command::AddMember(add) if add.replaces.is_some() => self.successors += 1,
                 _ => {}
             }
         }
+        self.counts_for_its_epoch(command, &outcome);
+        self.ends(&outcome);
         self.records(command, &outcome);
         self.blocks(&before, &outcome);
         self.replies(&outcome);
+        self.keys(&outcome);
         self.states.push_back(self.state.clone());
         if self.states.len() > STATES_KEPT {
             self.states.pop_front();
-        }
-    }
-
-    /// A node's state as it is now (I10).
-    pub fn compare(&mut self, node: NodeId, state: &State) {
-        let Ok(place) = self.states.binary_search_by_key(&state.applied(), State::applied) else { return };
-        let mut digest = state.digest();
-        if self.is_planted(Invariant::I10) {
-            digest[0] ^= 1;
-        }
-        if self.states[place].digest() != digest {
-            self.object(Invariant::I10, format!("node {node} differs at entry {}", state.applied()));
         }
     }
 }
@@ -255,6 +273,19 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:>9} ms  {:?}: {}", self.at, self.invariant, self.what)
     }
+}
+
+thread_local! {
+    static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+/// The runtime of a node swallows the panic of a task, and the next crash of that node would heal it.
+pub fn listen_for_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        PANICS.with_borrow_mut(|panics| panics.push(panic.to_string().replace('\n', " ")));
+        print(panic);
+    }));
 }
 
 /// A short name of some octets.

@@ -3,13 +3,25 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use ipsec::record::Step;
+use ipsec::record::{Change, Step};
 use ipsec::types::Spi;
-use raft::state::{Command, Outcome};
+use raft::state::{Command, Outcome, Reserve};
 
 use super::{Invariant, Judge};
 
 impl Judge {
+    /// Nothing of a deposed owner counts.
+    pub(super) fn counts_for_its_epoch(&mut self, command: &Command, outcome: &Outcome) {
+        let (Command::Sa(Change { guard, .. }) | Command::Reserve(Reserve { guard, .. })) = command else {
+            return;
+        };
+        let epoch = self.state.segment(guard.segment).epoch;
+        if outcome.result.is_ok() && guard.epoch != epoch {
+            let what = format!("entry {} is of epoch {}, and counts in {epoch}", outcome.index, guard.epoch);
+            self.object(Invariant::I6, what);
+        }
+    }
+
     pub(super) fn records(&mut self, command: &Command, outcome: &Outcome) {
         let Command::Sa(change) = command else { return };
         let begun = change.steps.iter().find_map(|step| match step {
