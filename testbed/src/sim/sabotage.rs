@@ -25,7 +25,8 @@ const BREAKS: [(Mutant, Invariant, u64); 15] = [
     (Mutant::OldBlock, Invariant::I2, 1),
     (Mutant::OldEpoch, Invariant::I6, 97),
     (Mutant::EarlyFlush, Invariant::Durable, 1),
-    (Mutant::LostVote, Invariant::Durable, 6),
+    // openraft asserts it in a debug build only.
+    (Mutant::LostVote, if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable }, 6),
     (Mutant::LateLease, Invariant::I6, 32),
     (Mutant::EarlyReply, Invariant::I4, 1),
     (Mutant::OtherReply, Invariant::I3, 1),
