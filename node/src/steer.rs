@@ -103,12 +103,16 @@ impl Steer {
     }
 
     async fn follow(&mut self) -> Result<(), SteeringError> {
-        let ours = self.daemon.routes.to(Segment(0)).is_some() && (self.entitled)();
+        let ours = self.serves_segment_0() && (self.entitled)();
         match (ours, self.steering.answers().is_some()) {
             (true, false) => {
                 // Where another member may be the former holder, asking would find it, and time counts.
                 let probe = if self.is_alone() { Probe::Ask } else { Probe::Skip };
-                self.steering.hold(probe, self.entitled.clone()).await?;
+                let held = self.steering.hold(probe, self.entitled.clone()).await;
+                // A newcomer may have got the segment while we asked: then it is right that it answers.
+                if self.serves_segment_0() {
+                    held?;
+                }
             }
             (false, true) => self.steering.release(),
             _ => {}
@@ -118,6 +122,10 @@ impl Steer {
             self.steering.share(self.entitled.clone()).await?;
         }
         Ok(())
+    }
+
+    fn serves_segment_0(&self) -> bool {
+        self.daemon.routes.to(Segment(0)).is_some()
     }
 
     fn is_alone(&self) -> bool {
