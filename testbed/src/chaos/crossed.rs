@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crypto::rng::SeededRng;
 use ipsec::client::Order;
+use serde_json::Value;
 
 use super::nemesis::now_us;
 use super::work::Work;
@@ -44,7 +45,17 @@ fn rekey_until(ending: &AtomicBool, tools: &[Tool]) -> Result<Vec<Rekey>> {
         ensure!(guest.client().ended().is_none(), "{NAME} has lost its IKE SA: {:?}", guest.client().ended());
         rekeys.extend(rekey(&mut guest, tools)?);
     }
+    // Our answer to the gateway's last delete may have been lost, and somebody must be there when it asks again. A child that
+    // stays all the same is for S23 to find.
+    guest.until(PATIENCE, |_| tools.iter().all(|tool| children_at(tool) == Some(1)))?;
     Ok(rekeys)
+}
+
+/// How many children the guest has, by the word of a node.
+fn children_at(tool: &Tool) -> Option<usize> {
+    let told = tool.tell(&["-o", "json", "sas", "--peer", NAME]).ok()?;
+    let document: Value = serde_json::from_str(&told.stdout).ok()?;
+    document["sas"][0]["children"].as_array().map(Vec::len)
 }
 
 /// `None` when the gateway did not ask: nobody was there to be told.
