@@ -294,7 +294,10 @@ impl Round {
 impl std::fmt::Display for Round {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Round { strike, silence, converged, within, caught, .. } = self;
-        let names = |edges: &[Edge]| edges.iter().map(Edge::to_string).collect::<Vec<_>>().join(" ");
+        // Where the leader is hit, an election comes before the takeover.
+        let name =
+            |edge: &Edge| format!("{}{edge}", if *edge == strike.roles.leader { "leader " } else { "" });
+        let names = |edges: &[Edge]| edges.iter().map(name).collect::<Vec<_>>().join(", ");
         let whom = match (strike.silent.as_slice(), strike.struck.as_slice()) {
             ([], []) => String::new(),
             (silent, []) => format!(" ({})", names(silent)),
