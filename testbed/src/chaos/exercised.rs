@@ -113,15 +113,17 @@ impl Evidence {
             _ => Ok(None),
         })?;
         let leaders = told(cluster, "raft leader", |line| Edge::named(line.field("leader")?).map(Some))?;
-        let mut block_waits = 0;
-        for edge in cluster.present() {
-            block_waits += cluster.node(edge).metric("pontoon_esp_block_waits_total", "")? as u64;
-        }
-        let blocks = most_blocks(cluster)?;
+        let (block_waits, blocks) = (block_waits(cluster)?, most_blocks(cluster)?);
         let installed = cluster.logs().iter().any(|(_, log)| log.contains("taken over from a snapshot"));
         let damage = cluster.fabric.damage();
         Ok(Evidence { takeovers, leaders, damage, block_waits, blocks, installed })
     }
+}
+
+/// Times that packets waited for a block, since each node's last start.
+pub fn block_waits(cluster: &Cluster) -> Result<u64> {
+    let of_node = |edge| Ok(cluster.node(edge).metric("pontoon_esp_block_waits_total", "")? as u64);
+    cluster.present().into_iter().map(of_node).sum()
 }
 
 /// The most blocks that one SA has had.

@@ -5,7 +5,7 @@
 //! | steady | nothing more | |
 //! | storm | guests that connect, rekey and go without a pause, and lose messages and send them twice | IKE windows, replies that are repeated |
 //! | fast | thousands of packets a second for one client | an SA that uses up block after block |
-//! | tiny | blocks of 8 to 64 numbers, a snapshot each 200 entries (`ipsec::tiny`) | blocks used up, snapshots taken over |
+//! | tiny | blocks of 8 to 64 numbers and bursts of more, a snapshot each 200 entries (`ipsec::tiny`) | blocks used up, snapshots taken over |
 //! | moves | segments with tunnels move all the time while a fault lasts | planned moves beside takeovers |
 //! | idle | tunnels that say nothing | what nobody looks at must still be there |
 
@@ -16,21 +16,24 @@ use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng as _, SeededRng};
 
-use super::exercised::most_blocks;
+use super::exercised::{block_waits, most_blocks};
 use super::storm::{self, Stormed};
 use super::work::Work;
 use crate::ensure;
 use crate::outcome::{Context, Result};
 use crate::scenarios::bridge::Bridge;
 use crate::scenarios::s4_many::Tunnels;
+use crate::world::cluster::Cluster;
 use crate::world::pontoon::{Build, Tool};
 use crate::world::{SERVER, echo_from, eventually};
 
 /// Guests of a storm.
 const GUESTS: u64 = 6;
 
-/// To one client, in a second: a block is used up every two or three seconds.
-const FAST_PER_SECOND: u32 = 4_000;
+/// A block is used up every two or three seconds.
+const FAST: Pace = Pace { per_second: 4_000, pause: Duration::from_millis(2) };
+/// 200 at once, more than three tiny blocks hold. The steady load does not outrun them unless a commit happens to be slow.
+const BURSTS: Pace = Pace { per_second: 400, pause: Duration::from_millis(500) };
 /// The discard service (RFC 863).
 const DISCARD: u16 = 9;
 /// Steps of one SA's blocks that show that it crossed many.
@@ -74,12 +77,19 @@ impl Load {
     }
 }
 
+/// How packets go to one client: after each pause, all that have become due.
+#[derive(Clone, Copy)]
+struct Pace {
+    per_second: u32,
+    pause: Duration,
+}
+
 /// The load under way.
 pub enum Extra {
-    /// The nodes themselves are all there is to it.
     Nothing,
     Storm(Work<Stormed>),
     Fast(Work<u64>),
+    Bursts(Work<u64>),
     Moves(Work<u64>, Arc<Mutex<Option<Tool>>>),
     Idle(Tunnels),
 }
@@ -89,7 +99,7 @@ impl Extra {
     pub fn begin(load: Load, bridge: &Bridge, steady: &[IpAddr], seed: u64) -> Result<Extra> {
         let Bridge { client, cluster } = bridge;
         Ok(match load {
-            Load::Steady | Load::Tiny => Extra::Nothing,
+            Load::Steady => Extra::Nothing,
             Load::Storm => {
                 let mut work = Work::new();
                 for number in 0..GUESTS {
@@ -98,17 +108,11 @@ impl Extra {
                 }
                 Extra::Storm(work)
             }
-            Load::Fast => {
-                let to = *steady.last().context("no tunnel")?;
-                // Somebody listens, so that nothing comes back; what he has no room for is lost.
-                let sink = cluster.client.within(move || UdpSocket::bind((to, DISCARD)))?;
-                let sink = sink.context("the sink of the fast load")?;
-                let pour = move |ending: &AtomicBool| {
-                    let poured = pour(to, ending);
-                    drop(sink);
-                    poured
-                };
-                Extra::Fast(Work::new().and(&cluster.server, pour)?)
+            Load::Fast => Extra::Fast(pouring(cluster, steady, FAST)?),
+            Load::Tiny => {
+                // A tunnel of their own: what waited behind them would be taken for the silence of a fault.
+                let tunnel = Tunnels::named(client, "bursts", 1)?;
+                Extra::Bursts(pouring(cluster, tunnel.addresses(), BURSTS)?)
             }
             Load::Moves => {
                 let segments: Vec<u8> =
@@ -148,6 +152,10 @@ impl Extra {
                 })?;
                 Ok(format!("fast: {} packets for one client", work.end()?.iter().sum::<u64>()))
             }
+            Extra::Bursts(work) => {
+                let (sent, waits) = (work.end()?.iter().sum::<u64>(), block_waits(&bridge.cluster)?);
+                Ok(format!("tiny: {sent} packets in bursts for one client, {waits} waits for a block"))
+            }
             Extra::Moves(work, _) => {
                 let moves: u64 = work.end()?.iter().sum();
                 ensure!(moves >= MOVES_MIN, "rejected: segments moved {moves} times");
@@ -166,18 +174,29 @@ impl Extra {
     }
 }
 
-/// Sends to the discard service of a client at a steady pace, from the thread's namespace.
-fn pour(to: IpAddr, ending: &AtomicBool) -> Result<u64> {
+/// The server sends to the discard service of the last of these clients; it comes to the number of packets.
+fn pouring(cluster: &Cluster, clients: &[IpAddr], pace: Pace) -> Result<Work<u64>> {
+    let to = *clients.last().context("no tunnel")?;
+    // Somebody listens, so that nothing comes back; what he has no room for is lost.
+    let sink = cluster.client.within(move || UdpSocket::bind((to, DISCARD)))?.context("the load's sink")?;
+    Work::new().and(&cluster.server, move |ending| {
+        let poured = pour(to, pace, ending);
+        drop(sink);
+        poured
+    })
+}
+
+fn pour(to: IpAddr, pace: Pace, ending: &AtomicBool) -> Result<u64> {
     let socket = UdpSocket::bind((SERVER, 0)).context("the server's socket")?;
     let (begun, mut sent) = (Instant::now(), 0);
     while !ending.load(Ordering::Relaxed) {
-        let due = (begun.elapsed().as_secs_f64() * f64::from(FAST_PER_SECOND)) as u64;
+        let due = (begun.elapsed().as_secs_f64() * f64::from(pace.per_second)) as u64;
         for number in sent..due {
             // Where there is no way for a moment it is lost.
             let _ = socket.send_to(&number.to_be_bytes(), (to, DISCARD));
         }
         sent = due;
-        std::thread::sleep(Duration::from_millis(2));
+        std::thread::sleep(pace.pause);
     }
     Ok(sent)
 }
