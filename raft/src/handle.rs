@@ -320,7 +320,8 @@ impl Cluster {
         self.inner.raft.status()
     }
 
-    /// Campaigns now, if a majority would have it: while the lease of a leader runs, nothing happens.
+    /// Campaigns now, if a majority would have it. Nothing happens while the lease of a leader runs, nor while this node
+    /// backs another candidate.
     pub async fn campaign(&self) -> Result<(), String> {
         self.inner.raft.campaign().await
     }

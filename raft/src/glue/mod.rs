@@ -7,6 +7,7 @@
 //!                                  └── network   RaftNetworkV2     ──> links::Links
 //! ```
 
+mod courtesy;
 mod log;
 mod machine;
 mod network;

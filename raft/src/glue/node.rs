@@ -14,6 +14,7 @@ use openraft::storage::Snapshot;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{ChangeMembers, Instant, ServerState};
 
+use super::courtesy::Courtesy;
 use super::{
     Answer, Log, Machine, Network, Proposal, Raft, TypeConfig, config, log_id, or_meta, or_vote, serve, vote,
 };
@@ -28,6 +29,7 @@ use crate::votes::{Ballots, Step};
 
 pub struct Node {
     pub(super) raft: Raft,
+    courtesy: Courtesy,
 }
 
 impl Node {
@@ -40,9 +42,10 @@ impl Node {
     ) -> BoxFuture<'static, Result<Node, String>> {
         let (node, config) = (identity.node.0, config(&identity.cluster_name, timing));
         let network = Network::new(links, timing.proposal);
+        let courtesy = Courtesy::new(timing.heartbeat);
         Box::pin(async move {
             let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
-            Ok(Node { raft: raft.map_err(|error| error.to_string())? })
+            Ok(Node { raft: raft.map_err(|error| error.to_string())?, courtesy })
         })
     }
 
@@ -67,6 +70,9 @@ impl Node {
     }
 
     pub async fn campaign(&self) -> Result<(), String> {
+        if !self.courtesy.allows_campaign() {
+            return Ok(());
+        }
         self.raft.trigger().elect(true).await.map_err(|error| error.to_string())
     }
 
@@ -194,7 +200,12 @@ impl Node {
     }
 
     pub fn serve(&self, request: Request) -> BoxFuture<'_, Result<Reply, String>> {
-        Box::pin(async move { serve(&self.raft, request).await })
+        match request {
+            Request::Vote(_) | Request::PreVote(_) => {
+                Box::pin(self.courtesy.note(serve(&self.raft, request)))
+            }
+            _ => Box::pin(serve(&self.raft, request)),
+        }
     }
 
     pub fn install_snapshot(&self, leader: Vote, file: SnapshotFile) -> BoxFuture<'_, Result<Vote, String>> {
