@@ -35,7 +35,7 @@ const BREAKS: [(Mutant, Invariant, u64); 15] = [
     (Mutant::EarlyPurge, Invariant::S24, 1),
     (Mutant::OldNode, Invariant::S24, 2),
     (Mutant::AnyOrder, Invariant::I10, 4),
-    (Mutant::NoPreVote, Invariant::PreVote, 5),
+    (Mutant::NoPreVote, Invariant::PreVote, 8),
     (Mutant::InClear, Invariant::I8, 8),
     (Mutant::Unsorted, Invariant::I6, 1),
 ];
