@@ -10,9 +10,9 @@
 //! Path building, name constraints and basic constraints are `webpki`'s. It refuses what it does not check: a path
 //! whose authority constrains directory names or mail addresses is no path.
 
-mod authorities;
 mod name;
 mod revocation;
+mod trust;
 
 use std::fmt;
 
@@ -22,9 +22,9 @@ use x509_parser::asn1_rs::{Any, Oid, oid};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-pub use authorities::{Authorities, CertificationPath, Distrust, Link, Strictness};
 pub use name::{name_text, same_name};
 pub use revocation::{BadList, IssuerId, RevocationList, Revocations};
+pub use trust::{Authorities, CertificationPath, Distrust, Link, Strictness};
 
 use crate::hash::sha1;
 use crate::signature::{BadKey, SigningKey, VerifyingKey};

@@ -12,15 +12,17 @@ use ipsec::radius::Moment;
 use ipsec::types::{EspSeq, Millis};
 use prost::Message;
 
+use crate::cluster::stats;
+use crate::config::url::Address;
 use crate::config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, swanctl};
 use crate::control::Call;
 use crate::datapath::relay::frame::{self, Header};
-use crate::marks::{self, mirrored};
-use crate::moves::wire::{Kind, Part, Question, Segments};
-use crate::pulse::Probe;
-use crate::radius::accounts::Book;
-use crate::revocations::fetch::Address;
-use crate::{figures, mirror, takeover};
+use crate::failover::heartbeat::Probe;
+use crate::failover::replay_checkpoint::mirrored;
+use crate::failover::{replay_checkpoint, takeover};
+use crate::segment::accounting::Book;
+use crate::segment::half_open_sync;
+use crate::segment::migration::wire::{Kind, Part, Question, Segments};
 
 /// A name, and what takes the octets.
 pub type EntryPoint = (&'static str, fn(&[u8]));
@@ -119,8 +121,8 @@ pub fn asks(data: &[u8]) {
     let Some((&topic, question)) = data.split_first() else { return };
     match topic % 5 {
         0 => drop(takeover::Question::decode(question)),
-        1 => drop(mirror::HalfOpen::decode(question)),
-        2 => drop(figures::Wanted::decode(question)),
+        1 => drop(half_open_sync::HalfOpen::decode(question)),
+        2 => drop(stats::Wanted::decode(question)),
         4 => accounts(question),
         _ => match Question::decode(question).ok().and_then(|question| question.kind) {
             Some(Kind::Give(give)) => drop(give.segments.as_ref().and_then(Segments::read)),
@@ -160,7 +162,7 @@ fn luggage(part: Part) {
 /// The file of replay marks, which no checksum guards.
 pub fn marks(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let _ = text.lines().filter_map(marks::parse).count();
+    let _ = text.lines().filter_map(replay_checkpoint::parse).count();
 }
 
 #[cfg(test)]

@@ -15,11 +15,12 @@ use crate::control::Call;
 use crate::datapath::held::Forwarded;
 use crate::datapath::relay::frame::{self, HOPS_MAX, Header, What};
 use crate::datapath::{Carries, Closed};
-use crate::marks::mirrored;
-use crate::moves::wire::{Part, Question};
-use crate::promise::{Claim, Wanted};
-use crate::pulse::Probe;
-use crate::{mirror, takeover};
+use crate::failover::fencing::{Claim, Wanted};
+use crate::failover::heartbeat::Probe;
+use crate::failover::replay_checkpoint::mirrored;
+use crate::failover::takeover;
+use crate::segment::half_open_sync;
+use crate::segment::migration::wire::{Part, Question};
 
 pub fn write(fuzz: &Path) {
     let calls = [Call::Status, Call::Members, Call::Sas { peer: Some("alice".into()) }];
@@ -88,7 +89,7 @@ fn asks() -> Vec<Vec<u8>> {
         Question::abandon(&segments),
         Question::takes(vec![part]).remove(0),
     ];
-    let half_open = mirror::HalfOpen::new(Segment(7), &Secret::from([9; 8]));
+    let half_open = half_open_sync::HalfOpen::new(Segment(7), &Secret::from([9; 8]));
     [(0, takeover::Question::from(promise).encode_to_vec()), (1, half_open.encode_to_vec())]
         .into_iter()
         .chain(moves.iter().map(|question| (3, question.encode_to_vec())))

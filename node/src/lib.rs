@@ -20,70 +20,30 @@
 //! | worker (thread) | 1,024 batches of orders | who orders waits | ends the process |
 //!
 //! This crate does not know how IKE bytes are laid out.
-mod accept;
-pub mod actor;
-pub mod asks;
-pub mod backend;
+pub mod api;
 pub mod bench;
-pub mod calendar;
-pub mod carrier;
 pub mod cli;
-pub mod clocks;
+pub mod cluster;
 pub mod config;
 pub mod control;
+pub mod crl;
 pub mod daemon;
 pub mod datapath;
 pub mod demo;
-pub mod detector;
-pub mod drain;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/entry.rs"]
 pub mod entry;
-pub mod fault;
-pub mod figures;
-pub mod gateway;
+pub mod error;
+pub mod failover;
 #[cfg(test)]
 #[path = "../../crypto/tests/common/golden.rs"]
 mod golden;
-pub mod growth;
-pub mod host;
-pub mod initiate;
-pub mod injection;
 pub mod io;
-pub mod lease;
-pub mod leave;
-pub mod lifeline;
-pub mod liveness;
-pub mod lookout;
-pub mod marks;
-pub mod member;
-pub mod mesh;
-pub mod mirror;
-pub mod moves;
 pub mod observe;
-pub mod overview;
-pub mod placement;
-pub mod pmtu;
-pub mod promise;
-pub mod pulse;
+pub mod output;
 pub mod radius;
-pub mod reconfigure;
-pub mod relayed;
-pub mod replication;
-pub mod report;
-pub mod restore;
-pub mod revocations;
-pub mod roster;
-pub mod router;
 pub mod runtime;
 pub mod segment;
-pub mod sieve;
-pub mod steer;
 pub mod steering;
-pub mod succession;
-pub mod takeover;
-pub mod upgrade;
-pub mod view;
-pub mod watchdog;
-pub mod watchman;
-pub mod whereabouts;
+#[cfg(test)]
+mod test_support;

@@ -6,7 +6,7 @@ use node::cli::{Entries, main as run};
 
 // `--all-features` enables fault injection. The libraries may have it in a release build, for the simulation; this binary may not.
 const _: () = assert!(
-    cfg!(debug_assertions) || !node::injection::COMPILED_IN,
+    cfg!(debug_assertions) || !node::daemon::fault_injection::COMPILED_IN,
     "a release build of pontoon must not contain fault injection: build without --all-features and --features"
 );
 

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ipsec::types::Millis;
-use raft::links::NoLinks;
 use raft::state::{Command, Configure, NewMember, speaks};
 use raft::store::Engine;
+use raft::transport::NoLinks;
 use raft::{Cluster, Opened, Options, timing};
 
 #[tokio::main(worker_threads = 2)]

@@ -7,10 +7,10 @@ use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use crypto::Secret;
+use raft::metrics::Timings;
 use raft::state::{ClusterId, NodeId};
 use raft::store::identity::{DataDir, Identity, Phase};
 use raft::store::{DiskLog, Engine, Entry, LogId, LogStore, Payload, Peer};
-use raft::timings::Timings;
 
 const ENTRIES: u64 = 50_000;
 /// About what an IKE_AUTH is in the log.

@@ -9,13 +9,13 @@ use crypto::Secret;
 use prost::Message;
 
 use crate::join::{JoinToken, message};
-use crate::links::message::{Body, Frame};
-use crate::links::pki::PublicKey;
-use crate::links::{Reply, Request};
+use crate::pki::PublicKey;
 use crate::state::{Command, State};
 use crate::store::Payload;
 use crate::store::codec::PayloadMessage;
 use crate::store::wal::frame as log;
+use crate::transport::message::{Body, Frame};
+use crate::transport::{Reply, Request};
 
 /// A name, and what takes the octets.
 pub type EntryPoint = (&'static str, fn(&[u8]));

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::join::{JoinToken, message};
-use crate::links::message::{Body, Frame, Hello};
-use crate::links::pki::NodeKey;
-use crate::links::{
-    Append, Appended, Ballot, BallotAnswer, Reply, Request, TransferLeader, Transferred, Unproposed,
-};
+use crate::pki::NodeKey;
 use crate::state::{Command, NodeId};
 use crate::store::codec::PayloadMessage;
 use crate::store::{Entry, LogId, Members, Payload, Peer, Vote};
+use crate::transport::message::{Body, Frame, Hello};
+use crate::transport::{
+    Append, Appended, Ballot, BallotAnswer, Reply, Request, TransferLeader, Transferred, Unproposed,
+};
 
 pub fn write(fuzz: &Path) {
     for (target, name, octets) in frames().into_iter().chain(joins()).chain(records()) {

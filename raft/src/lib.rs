@@ -18,35 +18,31 @@
 //! Of IPsec this crate knows the records and their types, not the protocol.
 #![forbid(unsafe_code)]
 
-mod aside;
-mod begin;
+mod adapter;
+mod blocking;
+pub mod cluster;
 pub mod continuity;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/entry.rs"]
 pub mod entry;
-mod forward;
-mod glue;
 #[cfg(test)]
 #[path = "../../crypto/tests/common/golden.rs"]
 mod golden;
-pub mod handle;
 pub mod join;
-pub mod links;
+pub mod metrics;
+pub mod pki;
 mod progress;
 pub mod state;
 pub mod store;
 pub mod timing;
-pub mod timings;
-mod upkeep;
-mod votes;
+pub mod transport;
+mod types;
 
-pub use begin::Admission;
-pub use glue::Applied;
-pub use handle::{
-    Cluster, Committed, Fatal, OpenError, Opened, Options, ProposeError, RaftStatus, Role, Vacant,
-    WeakCluster,
-};
+pub use adapter::Applied;
+pub use cluster::bootstrap::Admission;
+pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Vacant, WeakCluster};
 pub use progress::SnapshotProgress;
+pub use types::{ProposeError, RaftStatus, Role};
 
 /// Whether this build can speak the unreleased next cluster version: see [`state::speaks`].
 pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");

@@ -1,12 +1,7 @@
-//! Reports how far this node is with its start and with catching up.
+//! Tracks whether this node has started, and the snapshot that it is receiving.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-
-use crate::handle::Cluster;
-use crate::state::NodeId;
-use crate::timing::Timing;
 
 /// The state of an incoming snapshot, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +21,7 @@ pub(crate) struct Progress {
 
 /// The byte counter of one incoming snapshot.
 #[derive(Debug)]
-pub(crate) struct Transfer {
+pub struct Transfer {
     received: AtomicU64,
     total: Option<u64>,
 }
@@ -34,6 +29,15 @@ pub(crate) struct Transfer {
 impl Progress {
     pub fn set_started(&self) {
         self.started.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_started(&self) -> bool {
+        self.started.load(Ordering::Relaxed)
+    }
+
+    pub fn snapshot(&self) -> Option<SnapshotProgress> {
+        let transfer = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?;
+        Some(SnapshotProgress { received: transfer.received.load(Ordering::Relaxed), total: transfer.total })
     }
 
     /// Reports a snapshot of `total` bytes as incoming until the result is dropped.
@@ -47,28 +51,5 @@ impl Progress {
 impl Transfer {
     pub fn set_received(&self, bytes: u64) {
         self.received.store(bytes, Ordering::Relaxed);
-    }
-}
-
-impl Cluster {
-    /// Whether the node's actors run; see `follow_members`.
-    pub fn is_started(&self) -> bool {
-        self.inner.progress.started.load(Ordering::Relaxed)
-    }
-
-    /// The snapshot that this node is receiving or installing.
-    pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
-        let snapshot = &self.inner.progress.snapshot;
-        let transfer = snapshot.lock().unwrap_or_else(PoisonError::into_inner).upgrade()?;
-        Some(SnapshotProgress { received: transfer.received.load(Ordering::Relaxed), total: transfer.total })
-    }
-
-    /// On the leader: the last log index that each member has acknowledged as durable. Empty on other nodes.
-    pub fn matched(&self) -> BTreeMap<NodeId, Option<u64>> {
-        self.inner.raft.matched()
-    }
-
-    pub fn timing(&self) -> Timing {
-        self.inner.timing
     }
 }

@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
 use common::model::{Found, Model, Operation, bind, entry, identity};
 use common::power::{Fate, Inode, Node, Op, Power, ROOT};
+use raft::metrics::Timings;
 use raft::store::disk::{Disk, DiskFile};
 use raft::store::identity::{DataDir, Phase};
 use raft::store::{DiskLog, Engine, LogId, LogStore, StoreError, Vote};
-use raft::timings::Timings;
 
 /// How far the trace has come.
 #[derive(Clone, Copy, Debug, Default)]

@@ -82,7 +82,7 @@ fn a_command_of_the_next_version_is_not_understood_before() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         let cluster = found(dir.path()).await;
-        let forwarded = raft::links::Request::Propose(std::sync::Arc::new(SWEEP_TOKENS.to_vec().into()));
+        let forwarded = raft::transport::Request::Propose(std::sync::Arc::new(SWEEP_TOKENS.to_vec().into()));
         let refused = cluster.serve(forwarded).await.unwrap_err();
         assert!(refused.contains("does not know"), "it must not get into the log: {refused}");
         cluster.propose(rotate(0, secret(1))).await.unwrap();

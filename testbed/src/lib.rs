@@ -20,21 +20,12 @@
 //! Nothing here parses packets with the code that it judges: the checkers have their own small readers.
 #![forbid(unsafe_code)]
 
-pub mod authority;
 pub mod bench;
-pub mod cargo;
 pub mod chaos;
-pub mod charon;
 pub mod checkers;
-pub mod compose;
-pub mod fuzz;
-pub mod keys;
-pub mod lanes;
+pub mod fixtures;
 pub mod model;
-pub mod mutants;
-pub mod outcome;
+pub mod net;
 pub mod scenarios;
-pub mod spec;
-pub mod tshark;
-pub mod verify;
-pub mod world;
+pub mod support;
+pub mod tools;

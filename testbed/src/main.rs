@@ -8,11 +8,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use testbed::charon::newer;
-use testbed::outcome::{Context, Result, Stop};
+use testbed::net::charon::newer;
+use testbed::net::world::sandbox;
 use testbed::scenarios::Scenario;
-use testbed::world::sandbox;
-use testbed::{bench, cargo, chaos, compose, fuzz, model, mutants, scenarios, spec, verify};
+use testbed::support::cargo;
+use testbed::support::outcome::{Context, Result, Stop};
+use testbed::tools::{compose, fuzz, mutants, spec, verify};
+use testbed::{bench, chaos, model, scenarios};
 
 #[derive(Parser, Debug)]
 #[command(name = "testbed", about = "Checks, scenarios and figures of pontoon")]
@@ -172,13 +174,13 @@ fn run(command: Command) -> Result<bool> {
         Command::Mutate => mutants::run().map(|()| true),
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),
         Command::Chaos { names, seed, rounds, nodes, load, built } => {
-            let seed = seed.unwrap_or_else(chaos::nemesis::now_us);
+            let seed = seed.unwrap_or_else(testbed::support::now_us);
             let drawn = chaos::Plan::drawn(nodes.into(), seed, rounds, &chosen(&names)?);
             cause_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), ..drawn }, built)
         }
         Command::Compose { act } => contain(act).map(|()| true),
         Command::Spec { all } => {
-            let coverage = spec::cover(&verify::root())?;
+            let coverage = spec::cover(&testbed::support::root())?;
             print!("{}", coverage.table(all));
             for fault in &coverage.faults {
                 println!("fault: {fault}");

@@ -3,9 +3,10 @@
 //! The scenario `o5-alerts` evaluates the same rules with `promtool`.
 #![allow(clippy::unwrap_used)]
 
-use node::observe::{HealthCode, Metrics, Severity};
-use testbed::spec::files_below;
-use testbed::verify::root;
+use node::api::Severity;
+use node::observe::{HealthCode, Metrics};
+use testbed::support::root;
+use testbed::tools::spec::files_below;
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap()

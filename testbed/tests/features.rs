@@ -3,8 +3,7 @@
 //! Cargo gives a crate every feature that any crate in the same build asks for. `cargo tree` shows the result without compiling.
 #![allow(clippy::unwrap_used)]
 
-use testbed::cargo;
-use testbed::verify::root;
+use testbed::support::{cargo, root};
 
 /// The features of the product's crates that cargo enables for these arguments, dev-dependencies included.
 fn features(arguments: &[&str]) -> Vec<String> {

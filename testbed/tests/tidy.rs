@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use testbed::spec::files_below;
-use testbed::verify::root;
+use testbed::support::root;
+use testbed::tools::spec::files_below;
 
 /// A source file: its path below the workspace, its text, and the part of it before its tests.
 struct Source {

@@ -7,7 +7,7 @@ use rcgen::{
 
 use super::*;
 
-#[path = "../../../testbed/src/authority.rs"]
+#[path = "../../../testbed/src/support/ca.rs"]
 pub(crate) mod authority;
 
 use authority::{Authority, Issued, Key};

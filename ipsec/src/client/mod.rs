@@ -13,25 +13,25 @@
 //! The caller's contract: give every datagram with IKE in it to `handle`, call `timeout` when `next_timeout` has
 //! come, and send what `Output` holds after each call. ESP packets go through `seal` and `open`.
 
-mod answer;
+mod additional_ke;
 mod auth;
+mod authentication;
 mod dialect;
 mod eap;
 mod eap_tls;
-mod further;
 mod init;
 mod mobike;
 mod offer;
 mod ppk;
-mod proof;
 mod request;
+mod responder;
 mod sa;
 mod tunnel;
 
+pub use authentication::Certificates;
 pub use dialect::{Dialect, Said};
 pub use eap::User;
 pub use ppk::Ppk;
-pub use proof::Certificates;
 pub use tunnel::Tunnel;
 
 use std::net::{IpAddr, SocketAddr};

@@ -13,8 +13,8 @@ use crate::wire::{
     Delete, ExchangeType, Ke, Nonce, Notify, NotifyType, ParseError, Payload, Payloads, Proposal, Ts,
 };
 
+use super::additional_ke::{HalfMade, NewSa};
 use super::auth::narrowed;
-use super::further::{HalfMade, NewSa};
 use super::sa::{Asked, IkeSa, Outstanding, RekeyChild, RekeyIke, Standing, Wish};
 use super::{ChildPhase, Client, End, Event, offer};
 

@@ -10,9 +10,9 @@ use crate::record::{IkeKeys, IkeSuite};
 use crate::types::{ChildSpi, MessageId, Millis, Spi};
 use crate::wire::{ExchangeType, Gathering, Header, Message, OpenError, ParseError, Payloads, Sa};
 
+use super::additional_ke::{Exchanging, Following, HalfMade};
 use super::auth::Authenticating;
 use super::eap::LoggingIn;
-use super::further::{Exchanging, Following, HalfMade};
 use super::{Ignored, Retransmit};
 
 /// How long an IKE SA that another one has replaced waits for its Delete before we ask for one. The gateway may be out of reach

@@ -19,7 +19,7 @@ use crate::types::{ChildSpi, Spi};
 use crate::wire::{ExchangeType, Ke, Notify, NotifyType, Payloads};
 
 use super::exchange::{Answer, Ask, Conclusion};
-use super::inform::being_deleted;
+use super::informational::being_deleted;
 use super::keys::{self, Nonces};
 use super::rekey_child::child_rekeyed;
 use super::rekey_ike::{ike_rekeyed, keyed_ike, our_rekey, rekeyed};

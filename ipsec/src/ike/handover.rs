@@ -13,19 +13,18 @@ use crypto::hash::sha256;
 use crypto::tls::Server;
 use prost::Message;
 
-use crate::limits;
 use crate::policy::Identity;
 use crate::radius::Granted;
 use crate::record::codec::{ike_keys, need, pb as record_pb, read_ike_keys, secret};
 use crate::record::{DecodeError, IkeSuite, Path, Side};
 use crate::types::{MessageId, Millis, Spi};
-use crate::wire;
+use crate::{limits, wire};
 
+use super::eap::radius::{Admitted, Course};
+use super::eap::tls::Talk;
 use super::eap::{Eap, Stage, User};
-use super::eap_tls::Talk;
-use super::half_open::{Announced, HalfOpen, Progress};
 use super::keys::IntAuth;
-use super::pass_through::{Admitted, Course};
+use super::responder::half_open::{Announced, HalfOpen, Progress};
 use super::{Context, Endpoint, sa};
 
 impl Endpoint {

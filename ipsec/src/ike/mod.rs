@@ -16,49 +16,39 @@
 //! before the end of IKE_AUTH leaves half-open state here only (I11); everything later is a `Change`. Connections that we begin
 //! are in `start` and the files of its name. `recovery` replaces the SAs that are stale after a discontinuity.
 
-pub mod cookie;
 pub mod keys;
 
-mod auth;
-mod configuration;
+mod authentication;
 mod create_child;
-mod distrust;
-mod due;
 mod eap;
-mod eap_tls;
 mod event;
 mod exchange;
 mod follow_up;
 mod fragments;
-mod half_open;
 mod handover;
-mod inform;
-mod init;
-mod intermediate;
+mod informational;
+mod initiator;
 mod ke_retry;
+mod message_id_sync;
 mod mobike;
 pub(crate) mod nat;
 mod negotiate;
-mod pass_through;
 mod ppk;
-mod prove;
 mod recovery;
 mod rekey_child;
 mod rekey_ike;
+mod responder;
 mod sa;
-mod start;
-mod start_auth;
-mod start_child;
-mod start_init;
-mod start_intermediate;
-mod sync;
+mod terminate;
+mod timeout;
 mod timer;
 mod unadmitted;
 
+pub use eap::radius::{NoAnswer, Question, Ticket};
 pub use event::{ChildName, DropReason, Event, ExchangeResult, IkeName, RekeyFailure};
+pub use initiator::Caller;
 pub use negotiate::fits_one_offer;
-pub use pass_through::{NoAnswer, Question, Ticket};
-pub use start::Caller;
+pub use responder::cookie::CookieSecrets;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -67,19 +57,17 @@ use std::sync::Arc;
 use crypto::rng::Rng;
 
 use crate::datagram::Datagram;
-use crate::limits;
 use crate::policy::{Gateway, Identity, Pool};
 use crate::record::{Change, Farewell, Guard, IkeRecord, Path, Phase, Sealed, Step};
 use crate::types::{ChildSpi, Millis, Segment, Spi};
-use crate::wire;
 use crate::wire::ExchangeType;
+use crate::{limits, wire};
 
-use cookie::CookieSecrets;
 use fragments::Fragments;
-use half_open::{Decided, HalfOpenTable};
+use initiator::Starts;
 use recovery::Recovery;
+use responder::half_open::{Decided, HalfOpenTable};
 use sa::Sa;
-use start::Starts;
 use unadmitted::Unadmitted;
 
 /// The segment that an IKE message from `peer` belongs to, by what anybody can see of it: the top byte of our own SPI, or for the

@@ -18,7 +18,7 @@ use crate::wire::{ExchangeType, Notify, NotifyType, Payloads};
 use super::create_child::{AskedChild, Made, child_of_answer};
 use super::exchange::{Answer, Ask, Conclusion, ours_survives};
 use super::follow_up::keyed_child;
-use super::inform::{being_deleted, delete_children};
+use super::informational::{being_deleted, delete_children};
 use super::ke_retry::other_child_group;
 use super::keys::Nonces;
 use super::{ChildName, Context, Endpoint, Event, Order, RekeyFailure};

@@ -17,10 +17,9 @@ use crate::wire::{ExchangeType, Ke, Nonce, Notify, NotifyType, Payloads, Sa};
 
 use super::create_child::exchange_keys;
 use super::exchange::{Answer, Ask, Conclusion, ours_survives};
-use super::inform::{crossed_heir, delete_ike};
+use super::informational::{crossed_heir, delete_ike};
 use super::ke_retry::requested_group;
-use super::keys;
-use super::{Context, Endpoint, Event, Order, RekeyFailure, negotiate};
+use super::{Context, Endpoint, Event, Order, RekeyFailure, keys, negotiate};
 
 impl Endpoint {
     /// The peer's request.

@@ -1,6 +1,6 @@
 //! Replies that may leave only after their change is committed.
 
-/// Holds `T` until the change that it goes with is applied. Only the commit path (`raft::handle`) calls `open`;
+/// Holds `T` until the change that it goes with is applied. Only the commit path (`raft::cluster`) calls `open`;
 /// a tidy test checks that no other file does. Dropping it unopened is what happens to a refused decision.
 #[must_use = "a sealed reply that nobody commits is never sent"]
 pub struct Sealed<T>(T);

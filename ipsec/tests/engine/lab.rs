@@ -15,9 +15,9 @@ use crypto::prf::Prf;
 use crypto::rng::SeededRng;
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
-use ipsec::ike::cookie::CookieSecrets;
 use ipsec::ike::{
-    Context, Decision, DropReason, Endpoint, Event, NoAnswer, Order, Question, Ticket, Verdict, View,
+    Context, CookieSecrets, Decision, DropReason, Endpoint, Event, NoAnswer, Order, Question, Ticket,
+    Verdict, View,
 };
 use ipsec::policy::*;
 use ipsec::radius::Answer;

@@ -4,7 +4,7 @@
 
 mod admission;
 #[allow(dead_code, reason = "each crate uses a part of it")]
-#[path = "../../../testbed/src/authority.rs"]
+#[path = "../../../testbed/src/support/ca.rs"]
 mod authority;
 mod certificates;
 mod clients;

@@ -14,11 +14,11 @@ use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{EspSeq, Millis};
 use serde::Serialize;
 
-use super::figures::{Cost, Lap, Limit, Taken, each_us, in_turn, lap};
+use super::authentication::Method;
 use super::gateway::Gateway;
-use super::proof::Method;
-use crate::cli::Rows;
+use super::results::{Cost, Lap, Limit, Taken, each_us, in_turn, lap};
 use crate::config::units::grouped;
+use crate::output::Rows;
 
 /// Inner packets: a voice packet, a middling one, and what fits into an Ethernet frame with all headers around it.
 const LENGTHS: [usize; 3] = [100, 576, 1_400];

@@ -15,17 +15,17 @@ use ipsec::datagram::Datagram;
 use ipsec::ike::{Context, Endpoint, Verdict};
 use ipsec::record::{Guard, IkeRecord};
 use ipsec::types::{Epoch, Incarnation, Millis, Segment};
-use raft::handle::{FOUNDER, commit_alone};
+use raft::cluster::{FOUNDER, commit_alone};
 use raft::state::{
     Assign, Authority, Cause, ClusterId, Command, CreateCluster, KeyHash, NewMember, RotateCookieSecret,
     Start, State, speaks,
 };
 
-use super::figures::lap;
+use super::results::lap;
 use crate::config::{self, GatewaySource};
 use crate::datapath::{Handle, prepare};
 use crate::io::clock::{Clock, SystemClock};
-use crate::view::{Promised, SegmentView};
+use crate::segment::view::{Promised, SegmentView};
 
 const SEGMENT: Segment = Segment(1);
 const RUNNING: Incarnation = Incarnation(1);

@@ -9,10 +9,10 @@ use nix::unistd::Pid;
 use serde::Serialize;
 
 use super::Course;
-use super::figures::{Limit, quantile, sorted};
-use crate::cli::Rows;
+use super::results::{Limit, quantile, sorted};
 use crate::demo::{Gap, Summary};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 /// Enough that the failure is in the middle of it.
 const SIZE: &str = "64MiB";

@@ -9,13 +9,13 @@ use crypto::signature::{Kind, SigningKey, VerifyingKey};
 use rcgen::PublicKeyData as _;
 use serde::Serialize;
 
-use super::figures::{Cost, Lap, Limit, Taken, each_us, in_turn, lap};
+use super::authentication::Method;
 use super::gateway::Gateway;
-use super::proof::{self, Method};
-use super::{Course, apart};
-use crate::cli::Rows;
+use super::results::{Cost, Lap, Limit, Taken, each_us, in_turn, lap};
+use super::{Course, apart, authentication};
 use crate::config::units::grouped;
-use crate::report::words;
+use crate::observe::ike_events::words;
+use crate::output::Rows;
 
 const KEYS: [Kind; 4] = [Kind::P256, Kind::P384, Kind::Ed25519, Kind::Rsa];
 
@@ -62,7 +62,7 @@ pub fn measure(rounds: u32, limit: Limit) -> (Figures, Course) {
     let connects = in_turn(Method::ALL, rounds, limit, |&method| connect(method));
     let course = Course::of(&exchanges).and(Course::of(&signatures)).and(Course::of(&connects));
     let mut ike = figures(exchanges, [What::KeyExchange], |group| words::group(group).to_owned());
-    ike.extend(figures(signatures, [What::Sign, What::Verify], |kind| proof::word(kind).to_owned()));
+    ike.extend(figures(signatures, [What::Sign, What::Verify], |kind| authentication::word(kind).to_owned()));
     ike.extend(figures(connects, [What::ConnectGateway, What::ConnectClient], Method::word));
     // By what it is, and then in the order of the cases.
     ike.sort_by_key(|figure| WHATS.iter().position(|(what, _)| *what == figure.what));
@@ -101,8 +101,8 @@ fn key_exchange(group: Group) -> Result<[f64; 1], String> {
 }
 
 fn signature(kind: Kind) -> Result<[f64; 2], String> {
-    let pair = proof::key(kind)?;
-    let pem = proof::pem("PRIVATE KEY", &pair.serialize_der());
+    let pair = authentication::key(kind)?;
+    let pem = authentication::pem("PRIVATE KEY", &pair.serialize_der());
     let key = SigningKey::from_pem(pem.as_bytes()).map_err(|why| why.to_string())?;
     let public =
         VerifyingKey::from_spki(&pair.subject_public_key_info()).ok_or("the public key is not read")?;
@@ -159,7 +159,7 @@ impl Figures {
                 cost.as_ref().map_or_else(|| "-".into(), |it| format!("{:.1}", of(it)))
             };
             rows.push(vec![
-                crate::cli::word(what),
+                crate::api::word(what),
                 name.clone(),
                 number(|cost| cost.per_second),
                 number(|cost| cost.cpu_us),

@@ -10,17 +10,19 @@
 //! the place of the figure. What costs more than this program alone, strongSwan beside it and the kernel's part, is
 //! measured by `cargo figures` in the source tree.
 
+mod args;
+mod authentication;
 mod esp;
-pub mod figures;
 mod gateway;
 mod handover;
 mod ike;
-mod proof;
+pub mod results;
 
-use crate::cli::{BenchArgs, Measured, Output};
-use crate::fault::Fault;
+pub use self::args::{BenchArgs, Measured};
+use crate::error::Fault;
+use crate::output::Output;
 
-use figures::{Limit, Taken};
+use results::{Limit, Taken};
 
 const ROUNDS: u32 = 5;
 /// A handover takes seconds, with the cluster that is made for it.
@@ -96,7 +98,7 @@ fn apart<T>(costs: Result<T, String>) -> (Option<T>, Option<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fault::Exit;
+    use crate::error::Exit;
 
     #[test]
     fn the_exit_tells_how_it_went() {

@@ -6,9 +6,10 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use super::Context;
-use super::output::{Rows, word};
+use crate::api::word;
 use crate::config::{GatewaySource, Report};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 #[derive(Debug, Args)]
 pub struct CheckArgs {

@@ -4,7 +4,7 @@ use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
 
 use super::{Cli, Context};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
 
 const EXIT_CODES: &str = "\n.SH EXIT CODES\n0 done, 1 failed, 2 usage or invalid file, 3 daemon not reachable, \
 4 no quorum or leader, 5 not found, 6 refused as dangerous, 7 timed out and the work goes on, \

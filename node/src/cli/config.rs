@@ -7,14 +7,14 @@ use std::time::Duration;
 use clap::Subcommand;
 
 use super::Context;
-use super::output::{Rows, or_dash};
-use crate::config::GatewaySource;
-use crate::control::Call;
-use crate::control::api::{
+use crate::api::{
     ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown,
 };
+use crate::config::GatewaySource;
+use crate::control::Call;
 use crate::control::wire::WireSource;
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::{Rows, or_dash};
 
 /// The default timeout of `apply` and `rollback`: long enough for the daemon to name the nodes that do not confirm.
 const CHANGE_WITHIN: Duration = Duration::from_secs(15);

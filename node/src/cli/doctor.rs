@@ -14,10 +14,10 @@ use serde::Serialize;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::Context;
-use super::output::Rows;
 use crate::config::NodeConfig;
 use crate::daemon::steering_config;
-use crate::fault::{Exit, Fault, StartError};
+use crate::error::{Exit, Fault, StartError};
+use crate::output::Rows;
 use crate::steering::requirements::{self, Requirement};
 
 const DEFAULT_CONFIG: &str = "/etc/pontoon/node.toml";
@@ -257,7 +257,7 @@ fn rows(findings: &Findings) -> Rows {
     let mut rows = Rows::new(&["state", "name", "text", "fix"]);
     for check in &findings.checks {
         rows.push(vec![
-            super::word(&check.state),
+            crate::api::word(&check.state),
             check.name.to_owned(),
             check.text.clone(),
             check.fix.clone().unwrap_or_default(),

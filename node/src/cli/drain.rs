@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::Rows;
 use super::{Context, duration};
+use crate::api::{Drained, Undrained};
 use crate::config::units::grouped;
 use crate::control::Call;
-use crate::control::api::{Drained, Undrained};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 /// What the answer may take beyond the drain itself.
 const MARGIN: Duration = Duration::from_secs(5);

@@ -6,10 +6,10 @@ use clap::Args;
 use serde_json::{Map, Value};
 
 use super::Context;
-use super::output::Format;
-use crate::control::api::SCHEMA;
-use crate::fault::{Exit, Fault};
+use crate::api::SCHEMA;
+use crate::error::{Exit, Fault};
 use crate::observe::line_of;
+use crate::output::Format;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {

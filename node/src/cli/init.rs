@@ -3,10 +3,10 @@
 use clap::Args;
 
 use super::Context;
-use super::output::Rows;
+use crate::api::Initialized;
 use crate::control::Call;
-use crate::control::api::Initialized;
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 #[derive(Debug, Args)]
 pub struct InitArgs {

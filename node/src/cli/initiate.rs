@@ -3,10 +3,10 @@
 use clap::Args;
 
 use super::Context;
-use super::output::{Rows, or_dash};
+use crate::api::Initiated;
 use crate::control::Call;
-use crate::control::api::Initiated;
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::{Rows, or_dash};
 
 #[derive(Debug, Args)]
 pub struct InitiateArgs {

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::output::{Format, Rows, word};
 use super::{Context, duration};
+use crate::api::{JoinProgress, Joined, TokenCreated, Vote, word};
+use crate::cluster::replication::Lag;
 use crate::control::Call;
-use crate::control::api::{JoinProgress, Joined, TokenCreated, Vote};
-use crate::fault::{Exit, Fault};
-use crate::replication::Lag;
+use crate::error::{Exit, Fault};
+use crate::output::{Format, Rows};
 
 /// How often the progress of a join is looked at.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -182,7 +182,7 @@ fn token_rows(created: &TokenCreated) -> Rows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::api::SnapshotProgress;
+    use crate::api::SnapshotProgress;
 
     #[test]
     fn only_a_new_best_extends_the_wait() {

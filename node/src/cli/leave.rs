@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::output::Rows;
 use super::{Context, duration};
+use crate::api::{Left, Status};
 use crate::control::Call;
-use crate::control::api::{Left, Status};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 /// What the answer may take beyond the deadline, and the daemon afterwards until it is there again.
 const MARGIN: Duration = Duration::from_secs(5);

@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::Context;
-use super::output::{Rows, or_dash, word};
+use crate::api::{Member, Members, Removed, Vote, word};
+use crate::cluster::replication::Lag;
 use crate::control::Call;
-use crate::control::api::{Member, Members, Removed, Vote};
-use crate::fault::{Exit, Fault};
-use crate::replication::Lag;
+use crate::error::{Exit, Fault};
+use crate::output::{Rows, or_dash};
 
 /// How long a removal may take.
 const REMOVED_WITHIN: Duration = Duration::from_secs(15);

@@ -5,11 +5,9 @@
 //!                              └──> table | json | tsv on stdout, faults on stderr, an exit code of CONTRACT
 //! ```
 
-mod bench;
 mod check;
 mod completions;
 mod config;
-mod demo;
 mod doctor;
 mod drain;
 mod events;
@@ -18,7 +16,6 @@ mod initiate;
 mod join;
 mod leave;
 mod members;
-mod output;
 mod run;
 mod sa;
 mod sas;
@@ -37,15 +34,14 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use bench::{BenchArgs, Measured};
-pub use demo::{DemoArgs, Kill};
-pub use output::{Format, Output, Rows, word};
-pub use status::headline;
-
-use crate::config::{NodeConfig, node_toml, units};
+use crate::bench::BenchArgs;
+use crate::config::units::duration;
+use crate::config::{NodeConfig, node_toml};
 use crate::control::{Call, Client};
-use crate::fault::{Exit, Fault};
+use crate::demo::DemoArgs;
+use crate::error::{Exit, Fault};
 use crate::observe::Observe;
+use crate::output::{Format, Output};
 
 /// What the binary does when it is not a tool: set by `main`, so that this module knows no actors.
 #[derive(Clone, Copy, Debug)]
@@ -230,11 +226,4 @@ fn execute(command: Command, context: &Context) -> Result<Exit, Fault> {
         Command::Initiate(args) => initiate::execute(args, context),
         Command::Bench(args) => (context.entries.bench)(&args, &context.out).map(|()| Exit::Done),
     }
-}
-
-/// For arguments: a number and a unit.
-fn duration(text: &str) -> Result<Duration, String> {
-    units::duration_ms(text)
-        .map(Duration::from_millis)
-        .ok_or_else(|| "a number and a unit: ms, s, m, h or d, as in 30s or 1h30m".to_owned())
 }

@@ -8,7 +8,7 @@ use tracing_subscriber::EnvFilter;
 use super::Context;
 use crate::config::{NodeConfig, Report};
 use crate::control::not_running;
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
 use crate::observe::Observe;
 
 #[derive(Debug, Args)]

@@ -3,11 +3,11 @@
 use clap::Args;
 
 use super::Context;
-use super::output::{Rows, or_dash, word};
+use crate::api::{ChildSa, Encap, IkeSa, Sas, Side, word};
 use crate::config::units::{grouped, in_words, octets_in_words};
 use crate::control::Call;
-use crate::control::api::{ChildSa, Encap, IkeSa, Sas, Side};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::{Rows, or_dash};
 
 #[derive(Debug, Args)]
 pub struct SasArgs {

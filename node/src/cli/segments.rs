@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::Context;
-use super::output::{Rows, or_dash, word};
+use crate::api::{MovedSegment, SegmentRow, Segments, word};
 use crate::config::units::grouped;
 use crate::control::Call;
-use crate::control::api::{MovedSegment, SegmentRow, Segments};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::{Rows, or_dash};
 
 /// What a move may take beyond one answer: its owner may be moving others just now.
 const MOVE_WITHIN: Duration = Duration::from_secs(20);

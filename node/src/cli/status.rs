@@ -3,12 +3,11 @@
 use clap::Args;
 
 use super::Context;
-use super::output::{Rows, or_dash, word};
+use crate::api::{Handover, NodeState, NodeStatus, Severity, Status, headline, word};
 use crate::config::units::grouped;
 use crate::control::Call;
-use crate::control::api::{Handover, NodeState, NodeStatus, Status};
-use crate::fault::{Exit, Fault};
-use crate::observe::Severity;
+use crate::error::{Exit, Fault};
+use crate::output::{Rows, or_dash};
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
@@ -28,34 +27,6 @@ pub fn is_degraded(status: &Status) -> bool {
     status.cluster.is_none()
         || !status.quorum.has_quorum
         || status.health.iter().any(|health| health.severity != Severity::Info)
-}
-
-/// The answer in one line.
-pub fn headline(status: &Status) -> String {
-    let quorum = &status.quorum;
-    if status.cluster.is_none() {
-        return format!("not a member: {} belongs to no cluster", status.node);
-    }
-    if quorum.voters == 0 {
-        return format!("joining: {} has not received the cluster state yet", status.node);
-    }
-    if !quorum.has_quorum {
-        return format!(
-            "NO QUORUM: this node sees {} of {} voters. It owns nothing and sends nothing.",
-            quorum.up, quorum.voters
-        );
-    }
-    let noun = if quorum.voters == 1 { "node" } else { "nodes" };
-    let more = match quorum.spare {
-        0 => "none may fail".to_owned(),
-        1 => "one more may fail".to_owned(),
-        spare => format!("{spare} more may fail"),
-    };
-    let lagging = match quorum.lagging {
-        0 => String::new(),
-        lagging => format!(", {lagging} not replicating"),
-    };
-    format!("{} of {} {noun} up{lagging}: {more}", quorum.up, quorum.voters)
 }
 
 pub fn text(status: &Status) -> String {

@@ -6,8 +6,10 @@ use clap::{CommandFactory as _, Parser as _};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::control::api;
+use crate::bench::Measured;
 use crate::control::tests as fake;
+use crate::demo::Kill;
+use crate::{api, output};
 
 fn keys(value: &Value) -> Vec<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
@@ -42,13 +44,13 @@ Health: 1 warning
 fn the_first_line_says_how_many_more_may_fail() {
     let with = |voters, up| {
         let status = api::Status { quorum: api::Quorum::of(voters, up), ..fake::status() };
-        status::headline(&status)
+        api::headline(&status)
     };
     assert_eq!(with(3, 3), "3 of 3 nodes up: one more may fail");
     assert_eq!(with(3, 2), "2 of 3 nodes up: none may fail");
     assert_eq!(with(5, 5), "5 of 5 nodes up: 2 more may fail");
     let lagging = api::Status { quorum: api::Quorum::of(3, 3).with_lagging(1), ..fake::status() };
-    assert_eq!(status::headline(&lagging), "3 of 3 nodes up, 1 not replicating: none may fail");
+    assert_eq!(api::headline(&lagging), "3 of 3 nodes up, 1 not replicating: none may fail");
     assert!(with(0, 0).starts_with("joining: edge-1 "));
     assert!(with(3, 1).starts_with("NO QUORUM: this node sees 1 of 3 voters."));
     let status =

@@ -1,10 +1,10 @@
 //! `pontoon upgrade`: ends a rolling upgrade. Until then each node can go back to the version before.
 
 use super::Context;
-use super::output::Rows;
+use crate::api::Upgraded;
 use crate::control::Call;
-use crate::control::api::Upgraded;
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 pub fn execute(context: &Context) -> Result<Exit, Fault> {
     let upgraded: Upgraded = context.call(Call::Upgrade)?;

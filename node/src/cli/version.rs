@@ -1,11 +1,11 @@
 //! `pontoon version`.
 
 use super::Context;
-use super::output::Rows;
-use crate::control::api::Version;
+use crate::api::Version;
 use crate::control::wire;
-use crate::fault::{Exit, Fault};
-use crate::injection;
+use crate::daemon::fault_injection;
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 pub fn execute(context: &Context) -> Result<Exit, Fault> {
     context.out.document(&current(), text, rows)?;
@@ -18,7 +18,7 @@ fn current() -> Version {
         profile: if cfg!(debug_assertions) { "debug" } else { "release" }.to_owned(),
         target: format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS),
         control: wire::VERSION,
-        faults: injection::features(),
+        faults: fault_injection::features(),
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::Context;
-use super::output::Rows;
+use crate::api::{Condition, Waited};
 use crate::control::Call;
-use crate::control::api::{Condition, Waited};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::Rows;
 
 /// How long it waits where `--timeout` says nothing.
 const DEFAULT: Duration = Duration::from_secs(30);

@@ -18,11 +18,10 @@ use ipsec::policy::{
 use toml::de::DeValue;
 
 use super::diagnostic::{Code, Diagnostic};
-use super::networks;
 use super::reader::{At, Notes, Reader};
 use super::source::GatewaySource;
-use super::suites;
-use crate::fault::Fault;
+use super::{networks, suites};
+use crate::error::Fault;
 use certificates::Trust;
 use secrets::Secrets;
 

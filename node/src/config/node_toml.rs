@@ -11,7 +11,7 @@ use raft::store::Engine;
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::networks::link_address;
 use super::reader::{At, Notes, Reader};
-use crate::control::api;
+use crate::api;
 
 const DATA_DIR: &str = "/var/lib/pontoon";
 pub const CONTROL_SOCKET: &str = "/run/pontoon/control.sock";

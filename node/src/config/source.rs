@@ -4,12 +4,11 @@
 //! shown as a fingerprint that is keyed, so that it tells "the same" or "another one" and helps nobody to guess.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::io::Read as _;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::{fmt, fs};
 
 use crypto::Secret;
 use crypto::prf::Prf;
@@ -20,10 +19,10 @@ use toml::de::{DeTable, DeValue};
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::gateway_toml::examine_at;
 use super::swanctl;
-use crate::control::api;
-use crate::fault::Fault;
+use crate::api;
+use crate::config::url::is_url;
+use crate::error::Fault;
 use crate::io::clock::{Clock, SystemClock};
-use crate::revocations::fetch::is_url;
 
 /// Octets of `gateway.toml`.
 pub const TEXT_LEN_MAX: usize = 1 << 20;
@@ -131,7 +130,7 @@ impl GatewaySource {
     pub fn files_shown(&self, key: &Secret) -> Vec<api::FileShown> {
         self.files
             .iter()
-            .filter(|(name, _)| *name != crate::radius::restrictions::MARKER)
+            .filter(|(name, _)| *name != RESTRICTIONS_MARKER)
             .map(|(name, octets)| api::FileShown {
                 name: name.clone(),
                 octets: octets.len(),
@@ -378,6 +377,9 @@ fn shown(value: &DeValue<'_>) -> String {
         DeValue::Table(_) => "{}".to_owned(),
     }
 }
+
+/// The name of the entry that marks a revision as one that rejects RADIUS restrictions. It is stored in the log: never change it.
+pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
 
 #[cfg(test)]
 mod tests {

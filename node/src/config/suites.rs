@@ -329,7 +329,7 @@ fn find<T: Copy>(table: &[(&str, T)], word: &str) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::words;
+    use crate::observe::ike_events::words;
 
     #[test]
     fn swanctls_words_for_ike() {

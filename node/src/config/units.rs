@@ -1,5 +1,7 @@
 //! Durations and sizes as people write them: a whole number and a unit, nothing else.
 
+use std::time::Duration;
+
 /// `250ms`, `30s`, `5m`, `4h`, `2d`; also several in falling order: `1h30m`. In milliseconds.
 pub fn duration_ms(text: &str) -> Option<u64> {
     const UNITS: [(&str, u64); 5] =
@@ -84,6 +86,13 @@ pub fn grouped(number: u64) -> String {
 fn split_number(text: &str) -> Option<(u64, &str)> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     Some((text[..digits].parse().ok()?, &text[digits..]))
+}
+
+/// For arguments: a number and a unit.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    duration_ms(text)
+        .map(Duration::from_millis)
+        .ok_or_else(|| "a number and a unit: ms, s, m, h or d, as in 30s or 1h30m".to_owned())
 }
 
 #[cfg(test)]

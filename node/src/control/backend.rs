@@ -7,9 +7,10 @@
 use std::future::Future;
 use std::time::Duration;
 
-use super::api;
+use super::radius_restrictions::Support;
+use crate::api;
 use crate::config::GatewaySource;
-use crate::fault::Fault;
+use crate::error::Fault;
 use crate::observe::Events;
 
 pub type Answer<T> = Result<T, Fault>;
@@ -55,7 +56,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns when this node has applied all that was committed before the call; fails without a majority.
     fn catch_up(&self) -> impl Future<Output = Answer<()>> + Send;
     /// The source of one revision (the newest when `None`); fails with `NotFound` when there is none.
-    fn config_source(&self, revision: Option<u64>) -> impl Future<Output = Answer<api::ConfigSource>> + Send;
+    fn config_source(&self, revision: Option<u64>) -> impl Future<Output = Answer<ConfigSource>> + Send;
     /// What applying a source would do to the tunnels, and what live nodes could not enforce of it.
     fn config_preview(
         &self,
@@ -101,9 +102,7 @@ pub trait Backend: Send + Sync + 'static {
     -> impl Future<Output = Answer<api::MovedSegment>> + Send;
 
     /// The members that are not known to check RADIUS restrictions.
-    fn restriction_support(
-        &self,
-    ) -> impl Future<Output = Answer<crate::radius::restrictions::Support>> + Send;
+    fn restriction_support(&self) -> impl Future<Output = Answer<Support>> + Send;
 
     /// Returns once the condition holds. The caller bounds the time by dropping the future.
     fn wait(&self, condition: api::Condition) -> impl Future<Output = Answer<()>> + Send;
@@ -117,4 +116,11 @@ pub trait Backend: Send + Sync + 'static {
 pub enum Ready {
     Yes,
     No(String),
+}
+
+/// What the backend hands to the control server, which redacts it before it leaves the process.
+#[derive(Clone, Debug)]
+pub struct ConfigSource {
+    pub about: api::ConfigRevision,
+    pub source: GatewaySource,
 }

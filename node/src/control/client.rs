@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, VERSION};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
 
 #[derive(Debug)]
 pub struct Client {

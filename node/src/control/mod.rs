@@ -8,15 +8,18 @@
 //! The server never trusts a line: size, number and time are bounded, and what it cannot read is answered with a
 //! `Fault`, not dropped.
 
-pub mod api;
 mod backend;
 mod client;
+pub(crate) mod http;
+pub(crate) mod http_connections;
+pub mod radius_restrictions;
 mod server;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod wire;
 
-pub use backend::{Answer, Backend, Ready};
+pub use backend::{Answer, Backend, ConfigSource, Ready};
 pub use client::Client;
+pub use http::Http;
 pub use server::{Server, answer, not_running};
 pub use wire::Call;

@@ -4,12 +4,11 @@
 //! ends the connection. Connections are bounded too: one more is told so. A hang-up ends `wait` and `events`; a change
 //! that has begun is carried through, since its proposal may be in the log already.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use crypto::Secret;
 use serde::Serialize;
@@ -20,14 +19,14 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::api;
 use super::backend::{Answer, Backend};
 use super::wire::{Call, REQUEST_LEN_MAX, ReplyBody, Request, VERSION};
-use crate::accept::accept;
+use crate::api;
 use crate::config::{GatewaySource, examine};
-use crate::fault::{Exit, Fault, StartError};
+use crate::control::radius_restrictions;
+use crate::error::{Exit, Fault, StartError};
 use crate::observe::systemd;
-use crate::radius::restrictions;
+use crate::runtime::accept::accept;
 
 /// Connections at a time; followers of events hold theirs.
 const CONNECTIONS_MAX: usize = 64;
@@ -287,8 +286,8 @@ async fn config_apply<B: Backend>(
         .why("somebody has applied another configuration meanwhile")
         .attempt("pontoon config diff FILE"));
     }
-    restrictions::mark(&mut source);
-    let notices = restrictions::review(backend, &source).await?;
+    radius_restrictions::mark(&mut source);
+    let notices = radius_restrictions::review(backend, &source).await?;
     let impact = Some(enforceable(backend, source.clone()).await?);
     let revision = backend.config_apply(source, comment, Some(if_revision.unwrap_or(previous))).await?;
     Ok(api::ConfigApplied { revision, previous, notices, changes, impact })
@@ -298,7 +297,7 @@ async fn config_rollback<B: Backend>(backend: &B, revision: u64) -> Answer<api::
     backend.catch_up().await?;
     let target = backend.config_source(Some(revision)).await?;
     let (previous, changes) = compare(backend, &target.source).await?;
-    let notices = restrictions::review(backend, &target.source).await?;
+    let notices = radius_restrictions::review(backend, &target.source).await?;
     let impact = Some(enforceable(backend, target.source).await?);
     let revision = backend.config_rollback(revision).await?;
     Ok(api::ConfigApplied { revision, previous, notices, changes, impact })

@@ -11,17 +11,21 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::backend::{Answer, Backend, Ready};
 use super::wire::{Call, REQUEST_LEN_MAX};
-use super::{Client, Server, api};
+use super::{Client, Server};
+use crate::api;
+use crate::api::Severity;
 use crate::config::{GatewaySource, Timing};
-use crate::fault::{Exit, Fault, StartError};
-use crate::observe::{Event, Events, Observe, Severity};
+use crate::control::ConfigSource;
+use crate::control::radius_restrictions::Support;
+use crate::error::{Exit, Fault, StartError};
+use crate::observe::{Event, Events, Observe};
 
 /// A daemon with one node, one tunnel, and a memory for configurations.
 #[derive(Debug)]
 pub(crate) struct Fake {
     pub observe: Observe,
     ready: Mutex<Ready>,
-    revisions: Mutex<Vec<api::ConfigSource>>,
+    revisions: Mutex<Vec<ConfigSource>>,
 }
 
 impl Default for Fake {
@@ -49,7 +53,7 @@ impl Fake {
             comment,
             rollback_of,
         };
-        revisions.push(api::ConfigSource { about: about.clone(), source });
+        revisions.push(ConfigSource { about: about.clone(), source });
         about
     }
 }
@@ -224,7 +228,7 @@ impl Backend for Fake {
         Ok(())
     }
 
-    async fn config_source(&self, revision: Option<u64>) -> Answer<api::ConfigSource> {
+    async fn config_source(&self, revision: Option<u64>) -> Answer<ConfigSource> {
         let revisions = self.revisions.lock().unwrap();
         let found = match revision {
             None => revisions.last(),
@@ -300,7 +304,7 @@ impl Backend for Fake {
         Ok(api::MovedSegment { segment, from: Some("edge-1".into()), to, took_ms: 12 })
     }
 
-    async fn restriction_support(&self) -> Answer<crate::radius::restrictions::Support> {
+    async fn restriction_support(&self) -> Answer<Support> {
         Ok(Default::default())
     }
 

@@ -13,9 +13,9 @@ use crypto::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::api::{Condition, SaRef, Vote};
+use crate::api::{Condition, SaRef, Vote};
 use crate::config::GatewaySource;
-use crate::fault::Fault;
+use crate::error::Fault;
 
 /// Of the protocol; both sides refuse another one.
 pub const VERSION: u32 = 1;

@@ -15,9 +15,9 @@ use super::message::{Order, Report};
 use super::ports::Port;
 use super::relay::{Inlet, inlet};
 use super::worker::{Lap, Next, Queues, Sources};
+use crate::datapath::lease::Lease;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::{Inside, Poller, Waker};
-use crate::lease::Lease;
 
 /// Batches of orders that may wait for one worker; who orders more waits.
 const ORDERS_MAX: usize = 1_024;

@@ -19,10 +19,10 @@ use super::message::{Order, Report};
 use super::ports::{Carries, Port};
 use super::relay::{Inlet, inlet};
 use super::worker::{Lap, Next, Queues, Sources};
+use crate::datapath::lease::{Grip, Lease};
 use crate::io::clock::{Clock, ManualClock};
 use crate::io::fake::{FakeInside, FakeOutside, InsideHand, OutsideHand};
 use crate::io::{Offload, Poller, Route, VirtioNetHdr};
-use crate::lease::{Grip, Lease};
 
 mod early;
 mod floods;

@@ -15,7 +15,7 @@ use ipsec::esp::{DropReason, Flow};
 use ipsec::policy::{Connection, Gateway, Selector, Start};
 use ipsec::types::{Millis, Segment};
 
-use super::outward::{One, Packets};
+use super::outbound::{One, Packets};
 use super::relay::RelayDrop;
 use super::waiting::Waiting;
 use super::worker::Core;

@@ -14,19 +14,18 @@ use super::counters::{Counters, Tally};
 use super::early::Early;
 use super::handle::{SeenByAll, Worker};
 use super::held::{Forwarded, Held, Watched};
-use super::inward::Inbox;
-use super::message::Closed;
-use super::message::{Order, Report};
-use super::outward::{One, Replies};
+use super::inbound::Inbox;
+use super::message::{Closed, Order, Report};
+use super::outbound::{One, Replies};
 use super::ports::{self, Carries, Port};
 use super::relay::frame::What;
 use super::relay::inlet::Outlet;
 use super::relay::{Owner, Relay, RelayDrop};
 use super::traps::Traps;
 use super::waiting::Waiting;
+use crate::datapath::lease::{Grip, Lease};
 use crate::io::clock::Clock;
 use crate::io::{Coalescer, InnerBatch, Inside, Kept, Poller, RecvBatch, Route};
-use crate::lease::{Grip, Lease};
 
 /// Batches of orders in one lap; the packets get their turn in between.
 const ORDERS_PER_LAP: usize = 64;

@@ -19,7 +19,7 @@ use super::protocol::{Done, FromClient, ToClient, Up};
 use super::server::{self, ECHO, HTTP};
 use super::transfer::{self, Fetched};
 use super::tunnel::{Happened, Tunnel};
-use crate::fault::Fault;
+use crate::error::Fault;
 use crate::io::{OpenError, TunDevice, TunOptions, Waker};
 use crate::steering;
 

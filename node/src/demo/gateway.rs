@@ -16,10 +16,11 @@ use super::part::{self, PATIENCE, Part};
 use super::protocol::{FromMachine, ToMachine};
 use super::sandbox::RUN_DIR;
 use super::tunnel::{CLIENT_ID, GATEWAY_ID};
+use crate::api;
+use crate::api::Condition;
 use crate::config::{GatewaySource, Timing};
-use crate::control::api::{self, Condition};
 use crate::control::{Call, Client};
-use crate::fault::{Exit, Fault, StartError};
+use crate::error::{Exit, Fault, StartError};
 
 /// How often it is looked whether a node answers already.
 const LOOK_EVERY: Duration = Duration::from_millis(5);

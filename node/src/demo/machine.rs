@@ -13,7 +13,7 @@ use super::net::{INSIDE_DEVICE, LINK_DEVICE, Net, NodeAddresses, OUTSIDE_DEVICE,
 use super::part::{self, Role};
 use super::protocol::{FromMachine, ToMachine};
 use super::server;
-use crate::fault::Fault;
+use crate::error::Fault;
 
 /// Tells the node's process where its configuration is.
 const CONFIG: &str = "PONTOON_DEMO_CONFIG";

@@ -12,6 +12,7 @@
 //! is the cluster as an administrator handles it, `machine`, `client` and `server` are the lives of the parts (`tunnel`,
 //! `ledger`, `transfer`); `show` tells the story and `verdict` judges it. All of it is also the smoke test of a release.
 
+mod args;
 mod client;
 mod gateway;
 mod ledger;
@@ -19,12 +20,12 @@ mod machine;
 mod net;
 mod part;
 mod protocol;
+mod results;
 mod sandbox;
 mod server;
 mod show;
 mod transfer;
 mod tunnel;
-mod verdict;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -33,20 +34,22 @@ use std::path::{Path, PathBuf};
 use crypto::rng::{OsRng, Rng};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cli::{DemoArgs, Kill, Output};
+pub use self::args::{DemoArgs, Kill};
 use crate::config::Timing;
-use crate::fault::{Exit, Fault, StartError};
+use crate::config::units::grouped;
+use crate::error::{Exit, Fault, StartError};
+use crate::output::Output;
 
 use gateway::Gateway;
 use net::Net;
 use part::{Part, Role};
 use protocol::{FromClient, FromMachine, FromServer, ToClient, ToServer, Up};
+use results::{Evidence, Failure};
 use sandbox::Sandbox;
 use show::Show;
-use verdict::{Evidence, Failure};
 
+pub use results::{Gap, Summary};
 pub(crate) use tunnel::{CLIENT_ID, GATEWAY_ID, config as client_config};
-pub use verdict::{Gap, Summary};
 
 /// How many nodes, unless it is said: the smallest number that survives the loss of one.
 const NODES: u8 = 3;
@@ -129,8 +132,8 @@ async fn play(args: &DemoArgs, out: &Output, sandbox: Sandbox, world: &mut World
         up.inner,
     ))?;
     let evidence = download(args, nodes, &mut show, &mut cast, up).await?;
-    let summary = verdict::judge(&evidence);
-    let text = out.render(&summary, |summary| format!("\n{}", summary.text()), verdict::Summary::rows)?;
+    let summary = results::judge(&evidence);
+    let text = out.render(&summary, |summary| format!("\n{}", summary.text()), results::Summary::rows)?;
     show::print(out, &text)?;
     summary.outcome()?;
     if args.keep {
@@ -172,7 +175,7 @@ async fn download(
                     "{} goes on with the same keys: epoch {}, numbers from {}",
                     cast.gateway.owner().await?,
                     part.epoch,
-                    show::grouped(part.first.into())
+                    grouped(part.first.into())
                 ))?;
                 resumed.push(part);
             }
@@ -250,7 +253,7 @@ async fn keep(show: &Show, cast: &mut Cast<'_>, sandbox: Sandbox) -> Result<(), 
             report = cast.client.hear_ever() => match report? {
                 FromClient::Resumed(part) => show.say(&format!(
                     "another process goes on with the tunnel: {:.0} ms without a packet, epoch {}, numbers from {}",
-                    part.silence_ms, part.epoch, show::grouped(part.first.into())
+                    part.silence_ms, part.epoch, grouped(part.first.into())
                 ))?,
                 FromClient::Failed(fault) => return Err(fault),
                 _ => {}

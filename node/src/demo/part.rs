@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::fault::{Fault, StartError};
+use crate::error::{Fault, StartError};
 
 /// Tells a process which part it is, and whose.
 const PART: &str = "PONTOON_DEMO_PART";

@@ -8,16 +8,15 @@
 //! without it, since some systems forbid it. All of it is gone with the last process inside. namespaces(7),
 //! user_namespaces(7).
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getegid, geteuid};
 
-use crate::fault::{Fault, StartError};
+use crate::error::{Fault, StartError};
 
 /// Where the parts and `pontoon status` find each other: the path of CONTRACT, on a file system of our own.
 pub const RUN_DIR: &str = "/run/pontoon";

@@ -10,7 +10,7 @@ use super::net::{INSIDE, INSIDE_DEVICE, Net, PREFIX, SERVER, Via};
 use super::part;
 use super::protocol::{FromServer, ToServer};
 use super::transfer::{self, Content, Gate};
-use crate::fault::Fault;
+use crate::error::Fault;
 
 pub const HTTP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(SERVER), 80);
 /// The echo service's own port (RFC 862).

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::gateway::Standing;
-use crate::cli::{Format, Output};
-use crate::fault::{Exit, Fault};
+use crate::error::{Exit, Fault};
+use crate::output::{Format, Output};
 
 const BAR_LEN: u64 = 20;
 
@@ -132,22 +132,10 @@ pub fn octets(octets: u64) -> String {
     format!("{octets} B")
 }
 
-/// `201,332`.
-pub fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::units::grouped;
 
     #[test]
     fn a_line_has_time_bar_and_amount() {

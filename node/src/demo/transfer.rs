@@ -77,7 +77,7 @@ pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Resul
         sent += len as u64;
     }
     stream.shutdown(std::net::Shutdown::Write)?;
-    Ok(Some(hex(&hash.finalize())))
+    Ok(Some(hex::encode(&hash.finalize())))
 }
 
 /// What came of a download.
@@ -121,7 +121,7 @@ pub fn fetch(server: SocketAddr, arrived: &AtomicU64) -> io::Result<Fetched> {
         rest.clear();
         rest.extend_from_slice(&chunk[..len]);
     }
-    Ok(Fetched { octets, sha256: hex(&hash.finalize()), took: begun.elapsed(), stood_still })
+    Ok(Fetched { octets, sha256: hex::encode(&hash.finalize()), took: begun.elapsed(), stood_still })
 }
 
 /// The head with its empty line, and what came behind it.
@@ -160,10 +160,6 @@ fn wrong(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
-fn hex(octets: &[u8]) -> String {
-    octets.iter().map(|octet| format!("{octet:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -190,7 +186,7 @@ mod tests {
             assert_eq!(Some(fetched.sha256.clone()), server.join().unwrap().unwrap());
             let mut whole = vec![0; octets as usize];
             SeededRng::new(7).fill(&mut whole);
-            assert_eq!(fetched.sha256, hex(&Sha256::digest(&whole)), "the hash is known in advance");
+            assert_eq!(fetched.sha256, hex::encode(&Sha256::digest(&whole)), "the hash is known in advance");
         }
     }
 

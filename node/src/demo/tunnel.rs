@@ -24,7 +24,7 @@ use ipsec::wire::{Class, Port, classify};
 use super::ledger::Wire;
 use super::net::{CLIENT, NET, SERVICE};
 use super::protocol::Resumed;
-use crate::fault::Fault;
+use crate::error::Fault;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::{
     Coalescer, InnerBatch, Inside, Outside, Poller, RecvBatch, Route, SendBatch, TunDevice, UdpSocket, Waker,

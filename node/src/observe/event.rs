@@ -10,7 +10,8 @@ use std::time::SystemTime;
 use ipsec::types::{ChildSpi, Spi};
 use serde_json::{Map, Value, json};
 
-use super::health::{HealthCode, Severity};
+use super::health::HealthCode;
+use crate::api::Severity;
 
 /// An event and when it happened.
 #[derive(Clone, Debug, PartialEq)]

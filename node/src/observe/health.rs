@@ -7,31 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use serde::{Deserialize, Serialize};
-
-use crate::control::api;
-
-/// Worst first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Traffic is lost, or a safety guarantee does not hold.
-    Critical,
-    /// Service is degraded or at risk.
-    Warning,
-    /// Worth knowing; nothing is at risk.
-    Info,
-}
-
-impl Severity {
-    pub fn name(self) -> &'static str {
-        match self {
-            Severity::Critical => "critical",
-            Severity::Warning => "warning",
-            Severity::Info => "info",
-        }
-    }
-}
+use crate::api;
+use crate::api::Severity;
 
 macro_rules! health_codes {
     ($($variant:ident, $name:literal, $severity:ident, $fix:literal;)+) => {

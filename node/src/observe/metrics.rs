@@ -252,7 +252,7 @@ impl Metrics {
             self.queue_length(queue, 0);
             self.queue_dropped(queue, 0);
         }
-        for reason in raft::links::Refused::ALL {
+        for reason in raft::transport::Refused::ALL {
             self.link_refused(reason.label(), 0);
         }
         for result in ["new", "same", "failed"] {

@@ -9,24 +9,23 @@
 //! One door: what happens is reported once, as an `Event`, and everything else follows from it. Per-packet figures go
 //! to `Metrics` directly, in batches.
 
-mod connections;
 mod event;
 mod health;
-mod http;
+pub mod ike_events;
 mod metrics;
+pub mod radius_restrictions;
 mod ring;
 pub mod systemd;
 
 pub use event::{Cause, Event, Stamped, line_of, rfc3339};
-pub use health::{HealthCode, HealthSet, Severity};
-pub use http::Http;
+pub use health::{HealthCode, HealthSet};
 pub use metrics::{Direction, HandoverPhase, Metrics, Queue};
 pub use ring::{EVENTS_KEPT, Events, Follower};
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::control::api;
+use crate::api;
 
 /// Cheap to clone; all clones are one.
 #[derive(Clone, Debug)]

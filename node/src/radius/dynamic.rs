@@ -24,11 +24,10 @@ use tokio::net::UdpSocket;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::connect;
-use crate::calendar::Calendar;
+use crate::cluster::time::Calendar;
+use crate::config::active::CurrentGateway;
 use crate::control::Answer;
-use crate::daemon::Daemon;
-use crate::fault::Exit;
-use crate::gateway::CurrentGateway;
+use crate::error::Exit;
 use crate::observe::Observe;
 
 /// RFC 5176, 2.3.
@@ -58,10 +57,13 @@ pub trait Sessions: Send + Sync + 'static {
 }
 
 /// For ever.
-pub async fn serve(daemon: Arc<Daemon>) {
-    let gateway = daemon.gateway.clone();
-    let (observe, calendar) = (daemon.observe.clone(), daemon.calendar.clone());
-    let desk = Arc::new(Desk::new(daemon, gateway.clone(), observe, calendar));
+pub async fn serve<S: Sessions>(
+    sessions: Arc<S>,
+    gateway: CurrentGateway,
+    observe: Observe,
+    calendar: Calendar,
+) {
+    let desk = Arc::new(Desk::new(sessions, gateway.clone(), observe, calendar));
     let mut enforced = gateway.enforced();
     let mut listeners = JoinSet::new();
     let mut open: HashMap<IpAddr, AbortHandle> = HashMap::new();
@@ -209,7 +211,7 @@ impl<S: Sessions> Desk<S> {
             Err(cause) => Err(*cause),
         };
         if !demand.unsupported.is_empty() {
-            let attributes = super::restrictions::names(&demand.unsupported);
+            let attributes = crate::observe::radius_restrictions::names(&demand.unsupported);
             tracing::warn!(
                 radius = radius.name,
                 attributes,
@@ -297,7 +299,7 @@ mod tests {
     use ipsec::types::Epoch;
 
     use super::*;
-    use crate::fault::Fault;
+    use crate::error::Fault;
     use crate::io::clock::{Clock, SystemClock};
     use crate::segment::tests::established;
 

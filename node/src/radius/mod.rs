@@ -12,10 +12,7 @@
 //! Who was silent is asked last for a while, so that one user waits for a dead server, and not all.
 
 pub mod account;
-pub mod accounts;
 pub mod dynamic;
-mod limit;
-pub mod restrictions;
 
 use std::collections::HashMap;
 use std::io;

@@ -9,9 +9,11 @@ use ipsec::record::{IkeKeys, NewChild, Outstanding, PeerSupports, Phase, Purpose
 use ipsec::types::{MessageId, Revision};
 use raft::state::{Assign, Cause, NodeId};
 
+use raft::Cluster;
+
 use super::*;
 use crate::datapath::tests::{child, path};
-use crate::roster::tests::{configure, end, enforce, member, until};
+use crate::test_support::{configure, end, enforce, member, until};
 
 pub(crate) const SEGMENT: Segment = Segment(7);
 const IKE: Spi = Spi((7 << 56) | 1);

@@ -20,18 +20,19 @@
 //! for it. Answering is therefore our job. A sysctl that does not fit is reported with the command that
 //! corrects it.
 
-mod answer;
 mod check;
 mod error;
 mod filter;
+pub mod filter_handle;
 mod guard;
 mod neighbour;
 mod ranges;
 mod reception;
 mod reconcile;
 pub mod requirements;
+mod responder;
+mod routes;
 mod sysctl;
-mod ways;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -42,20 +43,20 @@ use tokio::runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::cluster::mesh;
 use crate::datapath::relay;
 use crate::io::netlink::{Link, Netlink, NetlinkError};
-use crate::mesh;
 
-pub use answer::Answers;
 pub use error::SteeringError;
 pub use filter::Filter;
 pub use reception::Deaf;
 pub use reconcile::{Reconciler, Report};
+pub use responder::Answers;
+pub use routes::{METRIC_BLACKHOLE, METRIC_OPEN, Ways};
 pub use sysctl::Advice;
-pub use ways::{METRIC_BLACKHOLE, METRIC_OPEN, Ways};
 
-use answer::Answering;
 use reception::Reception;
+use responder::Answering;
 
 /// What the TUN gets at most: room for the outer headers within 1,500 octets.
 pub const MTU_DEFAULT: u32 = 1_400;
@@ -218,7 +219,7 @@ impl Steering {
         while self.own_announcements.try_join_next().is_some() {}
         for device in &self.devices {
             if device.mode == Mode::External && device.link.carrier && !before.contains(device) {
-                self.own_announcements.spawn(answer::announce_own(device.clone()));
+                self.own_announcements.spawn(responder::announce_own(device.clone()));
             }
         }
         let (held, shared) = (self.answering.take().is_some(), self.sharing.take().is_some());

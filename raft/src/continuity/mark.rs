@@ -3,15 +3,14 @@
 //! It lies outside the data directory, so a restore does not take it back. It is never synced: its name includes the boot ID,
 //! and within one boot the page cache is exact.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::store::StoreError;
 use crate::store::disk::RealDisk;
+use crate::store::high_water::{Claim, Witness};
 use crate::store::identity::Identity;
-use crate::store::witness::{Claim, Witness};
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 

@@ -12,12 +12,12 @@
 
 mod log;
 mod mark;
-pub(crate) mod recovery;
-mod rules;
+pub(crate) mod rules;
 #[cfg(test)]
 mod tests;
 
-pub use rules::{Integrity, era};
+pub use crate::types::Integrity;
+pub use rules::era;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,11 +27,11 @@ use ipsec::mutants::Mutant;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use crate::links::{Append, Ballot};
 use crate::state::NodeId;
+use crate::store::high_water::Claim;
 use crate::store::identity::Identity;
-use crate::store::witness::Claim;
 use crate::store::{LogId, LogStore, StoreError, Vote};
+use crate::transport::{Append, Ballot};
 use log::MarkedLog;
 use mark::MarkFile;
 use rules::{conflicts, era_of, is_founding};
@@ -236,6 +236,11 @@ impl Continuity {
         let mut promises = self.promises();
         change(&mut promises);
         promises.write()
+    }
+
+    /// Returns the time since a leader last contacted this node.
+    pub fn since_leader_contact(&self) -> std::time::Duration {
+        self.promises().led_at.elapsed()
     }
 
     fn promises(&self) -> MutexGuard<'_, Promises> {

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::links::Ballot;
 use crate::state::NodeId;
 use crate::store::LogId;
+use crate::transport::Ballot;
+use crate::types::Integrity;
 
 /// The low bits of a term, which count elections within an era.
 const ELECTION_BITS: u32 = 20;
@@ -18,17 +19,17 @@ pub const fn era(term: u64) -> u64 {
     term >> ELECTION_BITS
 }
 
-pub(super) const fn first_term(era: u64) -> u64 {
+pub const fn first_term(era: u64) -> u64 {
     era << ELECTION_BITS
 }
 
 /// The era of a log that ends with `last`.
-pub(super) fn era_of(last: Option<LogId>) -> u64 {
+pub fn era_of(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| era(last.term))
 }
 
 /// An era above `known` that no lost history has used: the clock provides that, and `random` if the clock is behind.
-pub(super) fn next_era(known: u64, unix_seconds: u64, random: u16) -> u64 {
+pub fn next_era(known: u64, unix_seconds: u64, random: u16) -> u64 {
     match (known + 1..CLOCK_ERA_MAX).contains(&unix_seconds) {
         true => unix_seconds,
         false => known + 1 + u64::from(random),
@@ -43,17 +44,6 @@ pub(super) fn is_founding(ballot: &Ballot) -> bool {
 /// Whether a leader's log that contains `theirs` lacks our committed entry `ours`. In one log, IDs and indexes have one order.
 pub(super) fn conflicts(theirs: LogId, ours: LogId) -> bool {
     theirs.index.cmp(&ours.index) != theirs.cmp(&ours)
-}
-
-/// What a node knows of the entries that it has acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Integrity {
-    /// Its log has all that it acknowledged in `era`.
-    Intact { era: u64 },
-    /// Its log ends before `mark`, which it may have acknowledged in `era`.
-    Behind { era: u64, mark: LogId },
-    /// Its log may be a restored copy.
-    Unverified,
 }
 
 impl Integrity {
@@ -81,7 +71,7 @@ impl Integrity {
 
 /// A voter's answer to the pre-vote for a new era.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Polled {
+pub struct Polled {
     pub last: Option<LogId>,
     /// `None`: it runs a release without marks.
     pub integrity: Option<Integrity>,
@@ -100,7 +90,7 @@ impl Polled {
 
 /// What follows from a poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub enum Outlook {
     /// No majority would vote for this node, or an ordinary election is possible.
     Wait,
     /// Acknowledged entries are missing, and a voter that did not answer may have them.
@@ -110,7 +100,7 @@ pub(super) enum Outlook {
 }
 
 /// Decides for `me`, whose own answer is in `polled`. `voters` has two sets during a membership change.
-pub(super) fn outlook(me: NodeId, voters: &[BTreeSet<NodeId>], polled: &BTreeMap<NodeId, Polled>) -> Outlook {
+pub fn outlook(me: NodeId, voters: &[BTreeSet<NodeId>], polled: &BTreeMap<NodeId, Polled>) -> Outlook {
     let majority = |counts: &dyn Fn(Option<&Polled>) -> bool| {
         voters.iter().all(|set| 2 * set.iter().filter(|node| counts(polled.get(node))).count() > set.len())
     };

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use super::rules::first_term;
 use super::*;
-use crate::links::LeaderProof;
+use crate::metrics::Timings;
 use crate::state::ClusterId;
 use crate::store::identity::{DataDir, Phase};
 use crate::store::{DiskLog, Done, Engine, Entry, Payload, Peer};
-use crate::timings::Timings;
+use crate::transport::LeaderProof;
 
 const LEADER: Vote = Vote { term: 3, node: 2, committed: true };
 

@@ -16,13 +16,13 @@
 //! Every step may be cut off and done again. The newcomer keeps its key on disk before it asks; the cluster knows it by
 //! that key, gives it the same id again, and takes no second use of the token.
 
-mod ask;
-mod door;
+mod client;
 pub(crate) mod message;
 mod pin;
+mod server;
 mod token;
 
-pub use ask::{Applicant, JoinError, ask, ask_over};
-pub use door::Door;
+pub use client::{Applicant, JoinError, ask, ask_over};
 pub use message::RefusalKind;
+pub use server::Door;
 pub use token::{JoinToken, TokenError};

@@ -9,7 +9,8 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::links::pki::{self, PkiError};
+use crate::pki;
+use crate::pki::PkiError;
 
 /// In the greeting, where a name must stand. Which member answers does not matter.
 const ANY_MEMBER: &str = "join.pontoon";

@@ -67,12 +67,12 @@ impl JoinToken {
     pub fn reveal(&self) -> String {
         let body = format!(
             "{PREFIX}{VERSION}.{}.{}.{}",
-            hex(&self.authority),
-            hex(&self.id.0.to_be_bytes()),
-            hex(self.secret.as_bytes())
+            hex::encode(&self.authority),
+            hex::encode(&self.id.0.to_be_bytes()),
+            hex::encode(self.secret.as_bytes())
         );
         let checksum = crc32c::crc32c(body.as_bytes());
-        format!("{body}.{}", hex(&checksum.to_be_bytes()))
+        format!("{body}.{}", hex::encode(&checksum.to_be_bytes()))
     }
 }
 
@@ -116,10 +116,6 @@ impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken({})", self.id)
     }
-}
-
-fn hex(octets: &[u8]) -> String {
-    octets.iter().map(|octet| format!("{octet:02x}")).collect()
 }
 
 /// Lower case only: a token has one form.

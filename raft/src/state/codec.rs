@@ -19,8 +19,8 @@ use ipsec::record::{self, Change, Guard};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Millis, Segment, Spi};
 use prost::Message;
 
-use super::authority::{Authority, KeyHash};
 use super::blocks::{Reserve, Wanted};
+use super::ca::{Authority, KeyHash};
 use super::command::{AddMember, Command, CreateCluster};
 use super::config::Configure;
 use super::cookies::RotateCookieSecret;

@@ -9,8 +9,8 @@
 use ipsec::record::Change;
 use ipsec::types::{Incarnation, Millis};
 
-use super::authority::{Authority, KeyHash};
 use super::blocks::Reserve;
+use super::ca::{Authority, KeyHash};
 use super::config::Configure;
 use super::cookies::RotateCookieSecret;
 use super::members::{Draining, NewMember, NodeId, Pardon, Start, Suffrage};

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use ipsec::types::{Incarnation, Millis};
 
-use super::authority::KeyHash;
+use super::ca::KeyHash;
 use super::limits::{ADDRESS_LEN_MAX, MEMBERS_MAX};
 use super::outcome::Refusal;
 use super::version::check_name;

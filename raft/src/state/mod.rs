@@ -15,13 +15,12 @@
 //!
 //! A refused command changes nothing: it works on a copy, which is dropped.
 
-mod authority;
 mod blocks;
+mod ca;
 mod codec;
 mod command;
 mod config;
 mod cookies;
-mod farewells;
 pub mod limits;
 mod members;
 mod outcome;
@@ -31,18 +30,18 @@ mod segments;
 mod snapshot;
 mod stale;
 mod tokens;
+mod tombstones;
 mod version;
 
 #[cfg(test)]
 mod tests;
 
-pub use authority::{Authority, KeyHash};
 pub use blocks::{Reserve, Wanted};
+pub use ca::{Authority, KeyHash};
 pub use codec::DecodeError;
 pub use command::{AddMember, Command, CreateCluster};
 pub use config::{Configuration, Configurations, Configure};
 pub use cookies::{Cookies, RotateCookieSecret};
-pub use farewells::Farewells;
 pub use members::{Draining, Member, Members, NewMember, NodeId, Pardon, Start, Suffrage, VotersAt};
 pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
 pub use pools::{Lease, Leases, Tenure};
@@ -51,6 +50,7 @@ pub use segments::{Assign, Cause, Grant, Owner, SegmentState, Segments, SetStand
 pub use snapshot::{SnapshotDecoder, SnapshotError};
 pub use stale::Stale;
 pub use tokens::{CreateToken, Token, TokenId, TokenProof, TokenUse, Tokens};
+pub use tombstones::Farewells;
 pub use version::{Cluster, ClusterId, not_spoken, speaks};
 
 use std::net::IpAddr;

@@ -18,7 +18,7 @@ use std::fmt;
 
 use ipsec::types::Millis;
 
-use super::authority::Authority;
+use super::ca::Authority;
 use super::limits::{AUTHORITY_LEN_MAX, NAME_LEN_MAX};
 use super::members::Members;
 use super::outcome::Refusal;

@@ -9,8 +9,7 @@
 //! A key on disk before it is shown to anybody: a node that asks twice is known by it, and takes no second use of its
 //! token.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use crypto::Secret;
 use prost::Message;
@@ -18,7 +17,7 @@ use prost::Message;
 use super::error::StoreError;
 use super::identity::{DataDir, write_whole};
 use super::seal::{Vault, place};
-use crate::links::pki::{Credentials, NodeKey};
+use crate::pki::{Credentials, NodeKey};
 
 const CREDENTIALS: &str = "credentials";
 const JOINING: &str = "joining";

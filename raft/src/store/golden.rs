@@ -17,7 +17,7 @@ use super::sled::pieces::{self, Assembler, GENESIS};
 use super::snapshot::{Meta, Snapshots};
 use super::{DiskLog, Engine, Entry, LogId, LogStore, Members, Payload, Peer, StoreError};
 use crate::golden;
-use crate::links::pki::Credentials;
+use crate::pki::Credentials;
 use crate::state::{Authority, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, State};
 
 const LAST: LogId = LogId { term: 2, node: 1, index: 30 };

@@ -19,14 +19,14 @@ use std::thread::{self, JoinHandle};
 use super::disk::{Disk, RealDisk};
 use super::engine::{Engine, Opened, Reader};
 use super::error::StoreError;
+use super::high_water::{Claim, Witness};
 use super::identity::{DataDir, Identity, Phase};
 use super::record::Sealer;
 use super::seal::Vault;
 use super::tail::Tail;
-use super::witness::{Claim, Witness};
 use super::writer::{Op, Writer};
 use super::{Bounds, Done, Entry, LogEngine, LogId, LogStore, Vote, sled, wal};
-use crate::timings::Timings;
+use crate::metrics::Timings;
 
 /// Tells what stopped a log, also when the log itself is gone. The default is of one that does not stop.
 #[derive(Clone, Debug, Default)]

@@ -26,6 +26,7 @@ mod engine;
 mod error;
 #[cfg(test)]
 mod golden;
+pub(crate) mod high_water;
 pub mod identity;
 mod log;
 mod record;
@@ -34,7 +35,6 @@ mod sled;
 pub mod snapshot;
 mod tail;
 pub(crate) mod wal;
-pub(crate) mod witness;
 mod writer;
 
 pub use engine::Engine;
@@ -48,8 +48,8 @@ use std::sync::Arc;
 
 use crypto::Secret;
 
+use crate::metrics::Timings;
 use crate::state::VotersAt;
-use crate::timings::Timings;
 use identity::{DataDir, Identity};
 use seal::Vault;
 

@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex};
 
 use super::engine::{Keeper, Marks};
 use super::error::StoreError;
+use super::high_water::{Claim, Witness};
 use super::log::lock;
 use super::tail::Tail;
-use super::witness::{Claim, Witness};
 use super::{Bounds, Done, Entry, LogId, Vote};
 
 /// Operations in one group.

@@ -17,9 +17,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex};
 
 use crypto::rng::{Rng, SeededRng};
+use raft::metrics::Timings;
 use raft::store::identity::DataDir;
 use raft::store::{Bounds, DiskLog, Engine, LogId, LogStore, StoreError, Vote};
-use raft::timings::Timings;
 
 use super::model::{Operation, entry};
 

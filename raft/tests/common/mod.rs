@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
 use ipsec::types::Millis;
-use raft::links::{Links, NoLinks};
 use raft::state::{Command, NewMember, RotateCookieSecret};
 use raft::store::Engine;
+use raft::transport::{Links, NoLinks};
 use raft::{Cluster, OpenError, Opened, Options, timing};
 
 pub fn options(dir: &Path) -> Options {

@@ -7,13 +7,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::Extent;
-use super::client::Tunnel;
 use super::setup::gateway;
 use super::table::{Cell, Table};
-use crate::outcome::Result;
-use crate::world::Bed;
-use crate::world::cluster::{Cluster, Shape};
-use crate::world::pulse::Pulse;
+use crate::net::client::Tunnel;
+use crate::net::world::Bed;
+use crate::net::world::cluster::{Cluster, Shape};
+use crate::net::world::probe::Pulse;
+use crate::support::outcome::Result;
 
 const EVERY: Duration = Duration::from_millis(5);
 

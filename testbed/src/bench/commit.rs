@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipsec::types::Millis;
-use raft::links::NoLinks;
 use raft::state::{Command, Configure, NewMember, speaks};
 use raft::store::Engine;
+use raft::transport::NoLinks;
 use raft::{Cluster, Opened, Options, ProposeError, timing};
 
 use super::Extent;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::outcome::{Context, Result, Stop};
-use crate::world::Bed;
+use crate::net::world::Bed;
+use crate::support::outcome::{Context, Result, Stop};
 
 const PROPOSERS: [usize; 3] = [1, 16, 128];
 const OCTETS: usize = 1_500;

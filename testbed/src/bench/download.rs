@@ -7,17 +7,17 @@
 use std::time::Duration;
 
 use super::Extent;
-use super::client::{ESP, IKE};
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::charon::{Charon, Connection, Settings};
 use crate::ensure;
-use crate::outcome::{Context, Result};
-use crate::world::cluster::{Cluster, Edge, Shape};
-use crate::world::fault::Fault;
-use crate::world::http::{self, Job};
-use crate::world::standstill::Watch;
-use crate::world::{Bed, SERVER};
+use crate::net::charon::{Charon, Connection, Settings};
+use crate::net::client::{ESP, IKE};
+use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::fault::Fault;
+use crate::net::world::host_stall::Watch;
+use crate::net::world::http::Job;
+use crate::net::world::{Bed, SERVER, http};
+use crate::support::outcome::{Context, Result};
 
 const ALICE: &str = "alice";
 const PAPER_INTO: Duration = Duration::from_secs(5);

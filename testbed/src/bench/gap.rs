@@ -7,13 +7,13 @@
 use std::time::{Duration, Instant};
 
 use super::Extent;
-use super::client::Tunnel;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::outcome::{Context, Result};
-use crate::world::pontoon::Pontoon;
-use crate::world::pulse::Pulse;
-use crate::world::{Bed, World};
+use crate::net::client::Tunnel;
+use crate::net::world::pontoon::Pontoon;
+use crate::net::world::probe::Pulse;
+use crate::net::world::{Bed, World};
+use crate::support::outcome::{Context, Result};
 
 const EVERY: Duration = Duration::from_millis(1);
 /// Answers in a row after which the traffic counts as flowing again.

@@ -4,14 +4,15 @@
 //! writes to the log (blocks of numbers, nothing else).
 
 use super::Extent;
-use super::client::{Crowd, ESP, Tunnel};
 use super::iperf::Iperf;
 use super::measure::{Figures, measure_all};
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::outcome::{Context, Result};
-use crate::world::cluster::{Cluster, Shape};
-use crate::world::{Bed, SERVER, exec};
+use crate::net::client::{Crowd, ESP, Tunnel};
+use crate::net::world::cluster::{Cluster, Shape};
+use crate::net::world::{Bed, SERVER};
+use crate::support::exec;
+use crate::support::outcome::{Context, Result};
 
 /// A gateway of one node or of several, on the same networks.
 struct Site {

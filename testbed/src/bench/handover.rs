@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::Extent;
-use super::client::Tunnel;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::outcome::{Context, Result};
-use crate::world::Bed;
-use crate::world::cluster::{Cluster, Edge, Shape};
-use crate::world::fault::Fault;
-use crate::world::pulse::Pulse;
+use crate::net::client::Tunnel;
+use crate::net::world::Bed;
+use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::fault::Fault;
+use crate::net::world::probe::Pulse;
+use crate::support::outcome::{Context, Result};
 
 const EVERY: Duration = Duration::from_millis(1);
 /// Answers in a row after which the traffic counts as flowing again.

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::outcome::{Context, Result, Stop};
-use crate::world::eventually;
-use crate::world::exec::{self, Daemon};
-use crate::world::netns::Netns;
+use crate::net::world::eventually;
+use crate::net::world::netns::Netns;
+use crate::support::exec;
+use crate::support::exec::Daemon;
+use crate::support::outcome::{Context, Result, Stop};
 
 const PORT: &str = "5201";
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::outcome::{Context, Result};
+use crate::support::outcome::{Context, Result};
 
 /// The kernel's unit in /proc on all machines (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -1,13 +1,13 @@
 //! The node's resident memory by the number of tunnels.
 
 use super::Extent;
-use super::client::Crowd;
 use super::setup::gateway;
 use super::table::{Cell, Table};
-use crate::outcome::{Context, Result};
-use crate::world::exec::resident_kib;
-use crate::world::pontoon::Pontoon;
-use crate::world::{Bed, World};
+use crate::net::client::Crowd;
+use crate::net::world::pontoon::Pontoon;
+use crate::net::world::{Bed, World};
+use crate::support::exec::resident_kib;
+use crate::support::outcome::{Context, Result};
 
 /// Clients that connect at a time.
 const AT_ONCE: usize = 32;

@@ -23,7 +23,7 @@
 //! other things.
 
 mod alarms;
-pub(crate) mod client;
+mod authentication;
 mod commit;
 mod download;
 mod gap;
@@ -33,7 +33,6 @@ pub mod iperf;
 pub mod measure;
 mod memory;
 pub mod pairs;
-mod proofs;
 mod setup;
 mod table;
 mod throughput;
@@ -44,8 +43,8 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::outcome::{Context, Result, Stop};
-use crate::world::Bed;
+use crate::net::world::Bed;
+use crate::support::outcome::{Context, Result, Stop};
 use table::Table;
 
 pub use iperf::{Iperf, Traffic};
@@ -80,7 +79,7 @@ impl Extent {
 
 pub const ALL: &[Benchmark] = &[
     Benchmark { name: "setup", what: "tunnel set-ups: time, rate, processor time", run: setup::run },
-    Benchmark { name: "proofs", what: "connects by method of authentication", run: proofs::run },
+    Benchmark { name: "proofs", what: "connects by method of authentication", run: authentication::run },
     Benchmark { name: "commit", what: "durable commits and flushes of the log", run: commit::run },
     Benchmark { name: "throughput", what: "ESP: Gbit/s and processor time per GB", run: throughput::run },
     Benchmark { name: "gap", what: "kill -9 and restart under traffic", run: gap::run },

@@ -8,7 +8,7 @@ use crypto::rng::{Rng, SeededRng};
 use serde::Serialize;
 
 use super::Figures;
-use crate::outcome::{Result, Stop};
+use crate::support::outcome::{Result, Stop};
 
 /// Pairs in which the hypervisor took more than this share away do not count.
 const STEAL_MAX: f64 = 0.01;

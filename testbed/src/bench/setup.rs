@@ -7,14 +7,14 @@
 use std::time::Instant;
 
 use super::Extent;
-use super::client::{Connected, Crowd, ESP, IKE};
 use super::measure::{Figures, measure};
 use super::table::{Cell, Table, quantile, sorted};
-use crate::charon::{Charon, Connection, Settings};
-use crate::outcome::{Context, Result, Stop};
-use crate::scenarios::common::Gateway;
-use crate::world::pontoon::Pontoon;
-use crate::world::{Bed, World};
+use crate::fixtures::single_node::Gateway;
+use crate::net::charon::{Charon, Connection, Settings};
+use crate::net::client::{Connected, Crowd, ESP, IKE};
+use crate::net::world::pontoon::Pontoon;
+use crate::net::world::{Bed, World};
+use crate::support::outcome::{Context, Result, Stop};
 
 pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
     let mut sites = vec![Site::pontoon(bed)?];

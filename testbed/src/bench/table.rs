@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-pub use node::bench::figures::{quantile, sorted};
+pub use node::bench::results::{quantile, sorted};
 use serde_json::{Map, Value, json};
 
 /// Figures with what they are.

@@ -12,17 +12,17 @@
 use std::fmt;
 
 use super::Extent;
-use super::client::{ESP, IKE, Tunnel};
 use super::iperf::Iperf;
 use super::measure::{Figures, measure};
 use super::setup::Site;
 use super::table::{Cell, Table};
-use crate::charon::{Charon, Connection, Settings};
-use crate::outcome::{Context, Result};
-use crate::world::{Bed, SERVER};
+use crate::net::charon::{Charon, Connection, Settings};
+use crate::net::client::{ESP, IKE, Tunnel};
+use crate::net::world::{Bed, SERVER};
+use crate::support::outcome::{Context, Result};
 
 pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
-    crate::world::exec::require("iperf3")?;
+    crate::support::exec::require("iperf3")?;
     let contenders = contenders(bed)?;
     let mut tables = Vec::new();
     for mode in [Mode::Offloads, Mode::Wire] {

@@ -16,17 +16,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Round;
-use super::caught::Within;
 use super::extra::{Load, MANY_BLOCKS};
+use super::interrupted::Within;
 use super::load::{self, Exchange};
-use super::nemesis::{Nemesis, Strike, now_us};
+use super::nemesis::{Nemesis, Strike};
 use crate::checkers::revisions::{Attempt, Outcome};
 use crate::ensure;
-use crate::outcome::Result;
-use crate::scenarios::bridge::grants;
-use crate::world::cluster::{Cluster, Edge};
-use crate::world::switch::Damage;
-use crate::world::{account, clock};
+use crate::fixtures::cluster::grants;
+use crate::net::world::cluster::{Cluster, Edge};
+use crate::net::world::switch::Damage;
+use crate::net::world::{account, clock};
+use crate::support::now_us;
+use crate::support::outcome::Result;
 
 /// What those saw who wanted something.
 pub struct Run<'a> {
@@ -165,7 +166,7 @@ fn told(
 mod tests {
     use std::time::Duration;
 
-    use super::super::caught::Caught;
+    use super::super::interrupted::Caught;
     use super::*;
 
     fn edge(number: u8) -> Edge {

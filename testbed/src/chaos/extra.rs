@@ -20,12 +20,12 @@ use super::exercised::{block_waits, most_blocks};
 use super::storm::{self, Stormed};
 use super::work::Work;
 use crate::ensure;
-use crate::outcome::{Context, Result};
-use crate::scenarios::bridge::Bridge;
-use crate::scenarios::s4_many::Tunnels;
-use crate::world::cluster::Cluster;
-use crate::world::pontoon::{Build, Tool};
-use crate::world::{SERVER, echo_from, eventually};
+use crate::fixtures::cluster::Bridge;
+use crate::fixtures::tunnels::Tunnels;
+use crate::net::world::cluster::Cluster;
+use crate::net::world::pontoon::{Build, Tool};
+use crate::net::world::{SERVER, echo_from, eventually};
+use crate::support::outcome::{Context, Result};
 
 /// Guests of a storm.
 const GUESTS: u64 = 6;

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::nemesis::now_us;
 use super::{GRACE_US, REKEYER, VISITOR};
-use crate::charon::{Charon, Connection};
-use crate::checkers::diary::{Member, Page};
+use crate::checkers::history::{Member, Page};
 use crate::checkers::i5_stays_deleted::Deleted;
 use crate::checkers::revisions::{Attempt, Outcome, Read};
 use crate::checkers::s23_rekeys::Rekey;
-use crate::outcome::{Context, Result};
-use crate::scenarios::bridge::{Bridge, of_client, rekey};
-use crate::world::cluster::Cluster;
-use crate::world::pontoon::Tool;
+use crate::fixtures::cluster::{Bridge, of_client, rekey};
+use crate::net::charon::{Charon, Connection};
+use crate::net::world::cluster::Cluster;
+use crate::net::world::pontoon::Tool;
+use crate::support::now_us;
+use crate::support::outcome::{Context, Result};
 
 /// How long a client waits for a tunnel before it gives up and begins anew.
 const CONNECT_WITHIN: Duration = Duration::from_secs(8);

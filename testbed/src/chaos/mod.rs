@@ -13,14 +13,14 @@
 //! `nemesis` is what goes wrong, `load` what goes on, `caught` whom a fault meets in the middle of an exchange. A run that did
 //! not exercise what it is for is rejected, not passed: see `exercised`.
 
-mod beyond;
-mod caught;
-mod crossed;
+mod checks;
 mod exercised;
 mod extra;
-mod judgement;
+mod extra_checks;
+mod interrupted;
 mod load;
 pub mod nemesis;
+mod rekey_collision;
 mod restored;
 mod silence;
 mod storm;
@@ -31,28 +31,29 @@ use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng, SeededRng};
 
-use crate::bench::client::IKE as GUESTS_IKE;
-use crate::charon::{Charon, Settings};
-use crate::checkers::diary::{Absence, Page};
+use crate::checkers::history::{Absence, Page};
 use crate::ensure;
-use crate::outcome::{Context, Result, Stop};
-use crate::scenarios::bridge::{Bridge, Proof, of_client};
-use crate::scenarios::common::{Gateway, IKE};
-use crate::scenarios::s4_many::Tunnels;
-use crate::world::capture::Extent;
-use crate::world::cluster::{Cluster, Edge, Shape};
-use crate::world::pontoon::Tool;
-use crate::world::pulse::Pulse;
-use crate::world::{Bed, eventually, strangers};
+use crate::fixtures::cluster::{Bridge, Proof, of_client};
+use crate::fixtures::single_node::{Gateway, IKE};
+use crate::fixtures::tunnels::Tunnels;
+use crate::net::charon::{Charon, Settings};
+use crate::net::client::IKE as GUESTS_IKE;
+use crate::net::world::capture::Extent;
+use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::pontoon::Tool;
+use crate::net::world::probe::Pulse;
+use crate::net::world::{Bed, eventually, unauthenticated};
+use crate::support::outcome::{Context, Result, Stop};
 
-use caught::{Caught, Poised};
+use crate::support::now_us;
+use checks::Ended;
+pub use checks::GRACE_US;
 use extra::Extra;
 pub use extra::Load;
-use judgement::Ended;
-pub use judgement::GRACE_US;
+use interrupted::{Caught, Poised};
 use load::History;
 pub use nemesis::Nemesis;
-use nemesis::{Roles, Strike, now_us};
+use nemesis::{Roles, Strike};
 
 const TUNNELS: usize = 8;
 const EVERY: Duration = Duration::from_millis(10);
@@ -145,7 +146,7 @@ pub fn run(bed: &Bed, plan: &Plan) -> Result {
     let settings = Settings { log_keys: true, ..Settings::default() };
     let mut bridge = Bridge::loaded(bed, shape, &gateway, &settings)?;
     let tunnels = Tunnels::connect(&bridge.client, TUNNELS)?;
-    let mut visits = vec![strangers::visit(&bridge.cluster)?];
+    let mut visits = vec![unauthenticated::visit(&bridge.cluster)?];
     let extra = Extra::begin(plan.load, &bridge, tunnels.addresses(), plan.seed)?;
     let told = of_client(&bridge.client)?;
     let rekeying = Tunnels::named(&bridge.client, REKEYER, 1)?;
@@ -154,7 +155,7 @@ pub fn run(bed: &Bed, plan: &Plan) -> Result {
     let pulses: Vec<Pulse> = tunnels.addresses().iter().map(pulse).collect::<Result<_>>()?;
     let under_rekeys: Vec<Pulse> = rekeying.addresses().iter().map(pulse).collect::<Result<_>>()?;
     let tools: Vec<Tool> = bridge.cluster.edges().map(|edge| bridge.cluster.node(edge).tool()).collect();
-    let crossing = crossed::begin(&bridge.cluster, tools.clone())?;
+    let crossing = rekey_collision::begin(&bridge.cluster, tools.clone())?;
     let (history, first) = (History::default(), load::in_force(&tools[0]).context("no configuration")?);
     let toml = gateway.toml();
     let rounds = load::during(&mut bridge, &toml, &tools, &history, |cluster, client| {
@@ -169,7 +170,7 @@ pub fn run(bed: &Bed, plan: &Plan) -> Result {
     bed.note(format_args!("{}", bridge.cluster.fabric.damage()));
     bed.note(extra);
     let last = final_reads(&tools)?;
-    visits.push(strangers::visit(&bridge.cluster)?);
+    visits.push(unauthenticated::visit(&bridge.cluster)?);
     let ended = Ended { plan, rounds, history, crossings, visits, told, first, last };
     ended.judge(bed, &bridge, proof)
 }

@@ -26,16 +26,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use crypto::rng::Rng;
 
 use super::restored::Restore;
-use crate::outcome::{Context, Result, Stop};
-use crate::world::cluster::{Cluster, Edge};
-use crate::world::disk::{Strain, Trouble};
-use crate::world::switch::Way;
-use crate::world::{clock, exec};
+use crate::net::world::clock;
+use crate::net::world::cluster::{Cluster, Edge};
+use crate::net::world::disk::{Strain, Trouble};
+use crate::net::world::switch::Way;
+use crate::support::outcome::{Context, Result, Stop};
+use crate::support::{exec, now_us};
 
 /// A network that does everything wrong, a little.
 const BAD: Way = Way {
@@ -431,10 +432,6 @@ impl Strike {
     pub fn hit(&self, edge: Edge) -> bool {
         self.silent.contains(&edge) || self.struck.contains(&edge)
     }
-}
-
-pub fn now_us() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
 }
 
 /// The ways between nodes whose places fulfil this; it must hold in both directions.

@@ -6,10 +6,10 @@
 use super::PATIENCE;
 use super::nemesis::Nemesis;
 use crate::ensure;
-use crate::outcome::{Context, Result};
-use crate::world::cluster::restore::Backup;
-use crate::world::cluster::{Cluster, Edge};
-use crate::world::eventually;
+use crate::net::world::cluster::restore::Backup;
+use crate::net::world::cluster::{Cluster, Edge};
+use crate::net::world::eventually;
+use crate::support::outcome::{Context, Result};
 
 /// Entries that every node has applied beyond its snapshot before the restore.
 const ENTRIES_LOST_MIN: u64 = 20;

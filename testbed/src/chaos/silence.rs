@@ -3,11 +3,11 @@
 use super::Round;
 use super::nemesis::Nemesis;
 use crate::ensure;
-use crate::outcome::Result;
-use crate::scenarios::bridge::Seen;
-use crate::world::cluster::{Cluster, Edge};
-use crate::world::fabric::Net;
-use crate::world::{Bed, SERVICE};
+use crate::fixtures::cluster::Seen;
+use crate::net::world::cluster::{Cluster, Edge};
+use crate::net::world::fabric::Net;
+use crate::net::world::{Bed, SERVICE};
+use crate::support::outcome::Result;
 
 /// How long a node without a majority may go on: its lease, which is 200 ms in the profile of these runs, and what a busy
 /// machine adds.

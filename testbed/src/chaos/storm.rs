@@ -9,9 +9,9 @@ use crypto::rng::SeededRng;
 use ipsec::client::Order;
 
 use super::VISITOR;
-use crate::outcome::{Context, Result};
-use crate::world::guest::{Guest, Manners, Tally};
-use crate::world::pontoon::PSK;
+use crate::net::world::pontoon::PSK;
+use crate::net::world::test_client::{Guest, Manners, Tally};
+use crate::support::outcome::{Context, Result};
 
 const MANNERS: Manners = Manners { lost: 10, doubled: 25 };
 

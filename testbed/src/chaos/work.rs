@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use crate::outcome::Result;
-use crate::world::netns::Netns;
+use crate::net::world::netns::Netns;
+use crate::support::outcome::Result;
 
 pub struct Work<T> {
     ending: Arc<AtomicBool>,

@@ -13,9 +13,9 @@
 //! A checker takes packets or views and gives the list of what is wrong. An empty list says nothing about an empty capture, so
 //! every checker also counts what it looked at.
 
-pub mod diary;
+pub mod history;
 pub mod i10_equal;
-pub mod i11_strangers;
+pub mod i11_unauthenticated;
 pub mod i1_no_repeats;
 pub mod i2_within_blocks;
 pub mod i3_same_bytes;
@@ -42,7 +42,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use crate::ensure;
-use crate::outcome::{Result, Stop};
+use crate::support::outcome::{Result, Stop};
 
 /// What a checker found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

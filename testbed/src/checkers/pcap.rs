@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use crate::ensure;
-use crate::outcome::{Context, Result};
+use crate::support::outcome::{Context, Result};
 
 /// A packet as it was on the cable.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Report;
-use super::diary::{Absence, Member, Page, stretches};
+use super::history::{Absence, Member, Page, stretches};
 
 /// Judges what each node has said of itself. A node that lost its disk is another one, by its id.
 pub fn check(pages: &[Page], absences: &[Absence]) -> Report {
@@ -44,7 +44,7 @@ fn own(page: &Page) -> Option<&Member> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::diary::made::page;
+    use super::super::history::made::page;
     use super::*;
 
     #[test]

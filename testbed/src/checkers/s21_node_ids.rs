@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Report;
-use super::diary::{Absence, Page, stretches};
+use super::history::{Absence, Page, stretches};
 
 /// Judges every list of members that a node gave.
 pub fn check(pages: &[Page], absences: &[Absence]) -> Report {
@@ -35,7 +35,7 @@ pub fn check(pages: &[Page], absences: &[Absence]) -> Report {
 
 #[cfg(test)]
 mod tests {
-    use super::super::diary::made::page;
+    use super::super::history::made::page;
     use super::*;
 
     #[test]

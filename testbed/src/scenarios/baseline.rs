@@ -4,14 +4,15 @@
 //! benchmark.
 
 use super::Scenario;
-use super::common::{ALICE, ESP, IKE, MIB, both_ways, server};
-use super::s4_many::Tunnels;
-use crate::charon::{Charon, Connection, Settings};
 use crate::checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
 use crate::ensure;
-use crate::outcome::{Context, Result};
-use crate::world::{Bed, SERVICE, World, echo_from};
-use crate::{keys, tshark};
+use crate::fixtures::single_node::{ALICE, ESP, IKE, MIB, both_ways, server};
+use crate::fixtures::tunnels::Tunnels;
+use crate::net::charon::{Charon, Connection, Settings};
+use crate::net::tshark;
+use crate::net::world::{Bed, SERVICE, World, echo_from};
+use crate::support::keys;
+use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -101,7 +102,7 @@ fn oracles(bed: &Bed) -> Result {
     let packets = pcap::read(&file)?;
     i1_no_repeats::check(&packets).must_hold("I1")?;
     i3_same_bytes::check(&packets, SERVICE.into(), &[], &[], 0).must_hold("I3")?;
-    i8_closed::check_outside(&packets, &super::s6_proofs::inner_networks()?).must_hold("I8")?;
+    i8_closed::check_outside(&packets, &crate::fixtures::inner_networks()?).must_hold("I8")?;
 
     let spis = [(first.spi_i, first.spi_r), (second.spi_i, second.spi_r)];
     let keys = keys::from_charon(&pair.client.log(), &spis, "aes256gcm16", ESP)?;
@@ -114,7 +115,7 @@ fn oracles(bed: &Bed) -> Result {
     ));
 
     let bad = pair.world.path("flipped.pcap");
-    std::fs::write(&bad, super::s6_proofs::with_flipped_bits(&file)?).context("flipped.pcap")?;
+    std::fs::write(&bad, super::wire_checks::with_flipped_bits(&file)?).context("flipped.pcap")?;
     let opinion = tshark::judge(&bad, &keys)?;
     ensure!(
         opinion.ike.violations.len() == 1,

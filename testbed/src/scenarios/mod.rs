@@ -3,66 +3,64 @@
 //! A scenario reads as a script: set up, do, expect. Each makes its own world, so any can be run alone:
 //! `cargo netns s3` runs all whose name begins with `s3`.
 
+mod alerts;
 mod baseline;
-pub(crate) mod bridge;
-mod c0_planted;
-mod c1_download;
-mod c2_many;
-mod c3_steps;
-mod c4_replay;
-mod c5_rebinding;
-mod c6_majority;
-mod c7_drain;
-mod c8_deleted;
-mod c9_external;
-pub(crate) mod common;
-mod g1_strangers;
-mod g2_growth;
-mod g3_upgrade;
-mod h1_guard;
-mod h2_reconcile;
-mod h3_requirements;
-mod n1_chaos;
-mod o1_radius;
-mod o2_late_address;
-mod o3_http;
-mod o4_health;
-mod o5_alerts;
-mod p1_enforceable;
-mod p4_revoked;
-mod q_quick;
-mod r1_restore;
-mod r3_rollback;
-mod s10_sites;
-mod s10_start;
-mod s11_quantum;
-mod s1_connect;
-mod s2_groups;
-mod s2_rekey;
-mod s3_manners;
-pub(crate) mod s4_many;
-mod s5_crash;
-mod s5_disk;
-mod s6_proofs;
-mod s7_flood;
-mod s8_certificates;
-mod s8_eap;
-mod s8_eap_tls;
-mod s8_radius;
-mod s8_revoked;
-mod s8_service;
-mod s9_mobike;
-mod u1_start;
-mod u2_slow_link;
-mod u3_spare;
+mod catch_up;
+mod certificates;
+mod chaos_runs;
+mod checker_self_test;
+mod config_enforceable;
+mod config_revokes_access;
+mod connect;
+mod crash_per_exchange;
+mod crash_restart;
+mod crl;
+mod deleted_sas;
+mod disk_full;
+mod dpd_delete_nat;
+mod drain;
+mod eap_mschapv2;
+mod eap_tls;
+mod external_steering;
+mod failover_download;
+mod failover_many_tunnels;
+mod failover_replay;
+mod health;
+mod host_guard;
+mod host_reconcile;
+mod host_requirements;
+mod http_limits;
+mod init_flood;
+mod initiator;
+mod join_refusals;
+pub(crate) mod many_tunnels;
+mod membership;
+mod mobike;
+mod nat_rebinding;
+mod post_quantum;
+mod quick;
+mod quorum_loss;
+mod radius;
+mod radius_restrictions;
+mod rekey;
+mod rekey_groups;
+mod restore_cluster;
+mod restore_node;
+mod rolling_upgrade;
+mod site_to_site;
+mod spare_voters;
+mod startup;
+mod systemd_late_address;
+mod systemd_service;
+mod wire_checks;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::outcome::{Context, Result, Stop};
-use crate::world::Bed;
-use crate::world::exec::{settle_disk, tail};
-use crate::world::standstill::{Standstill, Watch};
+use crate::net::world::Bed;
+use crate::net::world::host_stall::{Standstill, Watch};
+use crate::support::exec::{settle_disk, tail};
+use crate::support::outcome::{Context, Result, Stop};
 
 /// Scenarios whose names begin so need another strongSwan than this machine's.
 pub const NEWER: &str = "s11-mlkem";
@@ -89,55 +87,55 @@ pub struct Ended {
 pub fn all() -> Vec<Scenario> {
     [
         baseline::LIST,
-        q_quick::LIST,
-        s1_connect::LIST,
-        s2_rekey::LIST,
-        s2_groups::LIST,
-        s3_manners::LIST,
-        s4_many::LIST,
-        s5_crash::LIST,
-        s5_disk::LIST,
-        s6_proofs::LIST,
-        s7_flood::LIST,
-        s8_certificates::LIST,
-        s8_eap::LIST,
-        s8_eap_tls::LIST,
-        s8_radius::LIST,
-        s8_revoked::LIST,
-        s8_service::LIST,
-        s9_mobike::LIST,
-        s10_start::LIST,
-        s11_quantum::LIST,
-        s10_sites::LIST,
-        c0_planted::LIST,
-        c1_download::LIST,
-        c2_many::LIST,
-        c3_steps::LIST,
-        c4_replay::LIST,
-        c5_rebinding::LIST,
-        c6_majority::LIST,
-        c7_drain::LIST,
-        c8_deleted::LIST,
-        c9_external::LIST,
-        g1_strangers::LIST,
-        g2_growth::LIST,
-        g3_upgrade::LIST,
-        h1_guard::LIST,
-        h2_reconcile::LIST,
-        h3_requirements::LIST,
-        p1_enforceable::LIST,
-        p4_revoked::LIST,
-        r3_rollback::LIST,
-        r1_restore::LIST,
-        o1_radius::LIST,
-        o2_late_address::LIST,
-        o3_http::LIST,
-        o4_health::LIST,
-        o5_alerts::LIST,
-        u1_start::LIST,
-        u2_slow_link::LIST,
-        u3_spare::LIST,
-        n1_chaos::LIST,
+        quick::LIST,
+        connect::LIST,
+        rekey::LIST,
+        rekey_groups::LIST,
+        dpd_delete_nat::LIST,
+        many_tunnels::LIST,
+        crash_restart::LIST,
+        disk_full::LIST,
+        wire_checks::LIST,
+        init_flood::LIST,
+        certificates::LIST,
+        eap_mschapv2::LIST,
+        eap_tls::LIST,
+        radius::LIST,
+        crl::LIST,
+        systemd_service::LIST,
+        mobike::LIST,
+        initiator::LIST,
+        post_quantum::LIST,
+        site_to_site::LIST,
+        checker_self_test::LIST,
+        failover_download::LIST,
+        failover_many_tunnels::LIST,
+        crash_per_exchange::LIST,
+        failover_replay::LIST,
+        nat_rebinding::LIST,
+        quorum_loss::LIST,
+        drain::LIST,
+        deleted_sas::LIST,
+        external_steering::LIST,
+        join_refusals::LIST,
+        membership::LIST,
+        rolling_upgrade::LIST,
+        host_guard::LIST,
+        host_reconcile::LIST,
+        host_requirements::LIST,
+        config_enforceable::LIST,
+        config_revokes_access::LIST,
+        restore_node::LIST,
+        restore_cluster::LIST,
+        radius_restrictions::LIST,
+        systemd_late_address::LIST,
+        http_limits::LIST,
+        health::LIST,
+        alerts::LIST,
+        startup::LIST,
+        catch_up::LIST,
+        spare_voters::LIST,
+        chaos_runs::LIST,
     ]
     .concat()
 }

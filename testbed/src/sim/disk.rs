@@ -13,14 +13,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipsec::mutants::Mutant;
-use raft::store::Obituary;
+use raft::metrics::Timings;
 use raft::store::identity::{DataDir, Identity, Phase};
 use raft::store::seal::Vault;
-use raft::store::{Bounds, Done, Entry, LogEngine, LogId, LogStore, StoreError, Vote};
-use raft::timings::Timings;
+use raft::store::{Bounds, Done, Entry, LogEngine, LogId, LogStore, Obituary, StoreError, Vote};
 
-use super::dice::Dice;
-use super::judge;
+use super::checker;
+use super::rng::Dice;
 
 /// A log as a disk, or a process, has it.
 #[derive(Clone, Default)]
@@ -66,7 +65,7 @@ struct Platter {
     /// An operation has failed: the process must end.
     failed: bool,
     dice: Dice,
-    judge: judge::Shared,
+    judge: checker::Shared,
 }
 
 /// Outlives the processes of its machine.
@@ -74,7 +73,7 @@ struct Platter {
 pub struct Disk(Arc<Mutex<Platter>>);
 
 impl Disk {
-    pub fn new(dice: Dice, judge: judge::Shared) -> Disk {
+    pub fn new(dice: Dice, judge: checker::Shared) -> Disk {
         Disk(Arc::new(Mutex::new(Platter {
             synced: Content::default(),
             seen: Content::default(),

@@ -7,8 +7,8 @@
 use raft::Role;
 use raft::state::{Command, Draining};
 
+use super::checker::Invariant;
 use super::disk::Health;
-use super::judge::Invariant;
 use super::network::{Host, Life, Way};
 use super::profile::stretched;
 use super::restore::{Hosts, Scope};

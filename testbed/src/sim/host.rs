@@ -14,15 +14,16 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use node::asks::Asks;
+use node::cluster::mesh;
+use node::cluster::mesh::Rounds;
+use node::cluster::rpc::Asks;
+use node::daemon::failover::Wires;
 use node::datapath::{self, Carries, Idle, Port, Worker};
 use node::io::fake::{FakeInside, FakeOutside, InsideHand, OutsideHand};
 use node::io::{Offload, Outside, Route};
-use node::lifeline::Wires;
-use node::mesh::{self, Rounds};
 use raft::Options;
-use raft::links::Links;
 use raft::state::{NewMember, NodeId, speaks};
+use raft::transport::Links;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 

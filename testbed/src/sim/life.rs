@@ -9,23 +9,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use node::asks::Asks;
-use node::calendar::Calendar;
+use node::cluster::rpc::Asks;
+use node::cluster::time::Calendar;
+use node::config::active::CurrentGateway;
+use node::daemon::commands::leave::Seat;
+use node::daemon::failover::Wires;
+use node::daemon::member;
+use node::daemon::tasks::stats;
 use node::datapath;
-use node::gateway::CurrentGateway;
+use node::failover::monitor::Lookout;
+use node::failover::replay_checkpoint::Marks;
 use node::io::clock::{Clock, SystemClock};
-use node::leave::Seat;
-use node::lifeline::Wires;
-use node::lookout::Lookout;
-use node::marks::Marks;
-use node::moves::Luggage;
 use node::observe::Observe;
 use node::radius::Servers;
-use node::roster::Routes;
-use node::segment::Shared;
-use node::sieve::Opener;
-use node::view::Promised;
-use node::{figures, member, router};
+use node::segment::migration::Luggage;
+use node::segment::supervisor::Routes;
+use node::segment::view::Promised;
+use node::segment::{Shared, dispatch};
+use node::steering::filter_handle::Opener;
 use raft::join::Door;
 use raft::state::NewMember;
 use raft::{Cluster, Fatal, Opened, Options};
@@ -153,12 +154,12 @@ pub async fn live(birth: Birth, reports: datapath::Reports) {
         asks: asks.clone(),
         lookout: Lookout::new(wires.timing.suspect_ms, wires.timing.probe_ms),
         calendar: calendar.clone(),
-        opener: Opener::new().0,
         radius: Servers::new(observe.clone()),
     };
     asks.is(cluster.node());
-    figures::answer(&asks, &shared, routes.clone());
-    tokio::spawn(router::run(reports, routes.clone(), observe.clone()));
+    let Shared { cluster: own, worker: datapath, gateway: active, lookout: monitor, .. } = shared.clone();
+    stats::answer(&asks, own, datapath, active, monitor, routes.clone());
+    tokio::spawn(dispatch::run(reports, routes.clone(), observe.clone()));
     tokio::spawn(route(gateway.clone()));
     // Also who does not get to work can leave.
     let (name, peers) = (me.name.clone(), wires.links.peers());
@@ -174,7 +175,7 @@ pub async fn live(birth: Birth, reports: datapath::Reports) {
             replication: Default::default(),
         },
     );
-    match member::start(shared, me, routes.clone(), wires, stop.clone()).await {
+    match member::start(shared, me, routes.clone(), Opener::new().0, wires, stop.clone()).await {
         Ok(_) => {
             let weak = cluster.downgrade();
             let door = Door::new(peers, move || weak.upgrade(), move || calendar.utc());

@@ -1,4 +1,4 @@
-//! The links of one process: `raft::links` and the questions of nodes, on the simulated network.
+//! The links of one process: `raft::transport` and the questions of nodes, on the simulated network.
 //!
 //! Plain values travel instead of octets; what the formats do with them has tests of its own. A call ends with its answer,
 //! with its connection, or with the caller's patience, as with the real ones.
@@ -8,16 +8,16 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use node::asks::Carry;
-use node::lifeline;
-use raft::links::pki::{Credentials, PkiError, Subject};
-use raft::links::{
-    AskHandler, Attachment, BoxFuture, Lane, Link, LinkError, LinkState, Links, PeerLink, Peers, Reply,
-    Request, Session,
-};
+use node::cluster::rpc::Carry;
+use node::daemon::failover;
+use raft::pki::{Credentials, PkiError, Subject};
 use raft::state::NodeId;
 use raft::store::snapshot::SnapshotFile;
 use raft::store::{Peer, Vote};
+use raft::transport::{
+    AskHandler, Attachment, BoxFuture, Lane, Link, LinkError, LinkState, Links, PeerLink, Peers, Reply,
+    Request, Session,
+};
 use tokio::sync::{oneshot, watch};
 
 use super::network::{Host, Parcel, Shared};
@@ -247,7 +247,7 @@ impl Carry for Lines {
     }
 }
 
-impl lifeline::Lines for Lines {
+impl failover::Lines for Lines {
     fn peers(&self) -> watch::Receiver<Peers> {
         self.0.peers.subscribe()
     }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use node::growth::{ANSWER_WITHIN, ASK_AGAIN, TOKEN_TTL_MAX};
+use node::daemon::commands::membership::{ANSWER_WITHIN, ASK_AGAIN, TOKEN_TTL_MAX};
 use node::io::clock::{Clock, SystemClock};
 use raft::join::{Applicant, JoinToken, ask_over};
 use raft::state::{Command, CreateToken, NewMember, Suffrage};

@@ -18,19 +18,19 @@
 #[path = "../../../node/src/io/simulated.rs"]
 mod kernel;
 
-mod dice;
+mod checker;
+mod client;
 mod disk;
 mod faults;
-mod guest;
 mod host;
-mod judge;
 mod life;
 mod links;
 mod lobby;
 mod network;
 mod profile;
 mod restore;
-mod sabotage;
+mod rng;
+mod self_test;
 mod series;
 mod world;
 
@@ -39,7 +39,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
-use judge::Invariant;
+use checker::Invariant;
 use profile::Profile;
 use series::{Plan, Run};
 
@@ -51,7 +51,7 @@ use series::{Plan, Run};
 struct Arguments {
     /// One run, with a line for each event
     seed: Option<u64>,
-    /// With it, also what its nodes log at this level: `info`, or `node::moves=debug,raft=info`
+    /// With it, also what its nodes log at this level: `info`, or `node::segment::migration=debug,raft=info`
     #[arg(long, requires = "seed")]
     log: Option<String>,
     /// The first seed of a series
@@ -111,8 +111,8 @@ fn main() -> ExitCode {
         }
         None => {
             Plan { from, seeds, twice, storm }.carry_out()
-                && (!planted || sabotage::find_planted(from))
-                && (!mutants || sabotage::catch_mutants())
+                && (!planted || self_test::find_planted(from))
+                && (!mutants || self_test::catch_mutants())
         }
     };
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -13,18 +13,18 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
-use raft::links::pki::Subject;
-use raft::links::{Attachment, LinkState, Session};
+use raft::pki::Subject;
 use raft::state::NodeId;
+use raft::transport::{Attachment, LinkState, Session};
 
-use super::dice::Dice;
 use super::links::{Answer, Question};
 use super::profile::stretched;
+use super::rng::Dice;
 
 /// A machine, by its place.
 pub type Host = usize;
 
-/// Silence after which a connection is given up: what `raft::links` takes for its urgent lane.
+/// Silence after which a connection is given up: what `raft::transport` takes for its urgent lane.
 const DEAD_AFTER_MS: u64 = 500;
 
 /// How long until a connection that failed is tried again.

@@ -9,9 +9,9 @@ use ipsec::mutants::Mutant;
 use raft::continuity::era;
 use raft::state::NodeId;
 
+use super::checker::Invariant;
 use super::disk::Content;
 use super::faults::Fault;
-use super::judge::Invariant;
 use super::network::{Host, Life};
 use super::world::World;
 

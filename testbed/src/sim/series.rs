@@ -5,13 +5,13 @@ use std::fmt;
 use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
-use testbed::lanes::{processors, side_by_side};
+use testbed::support::parallel::{processors, side_by_side};
 
+use super::checker::{Invariant, listen_for_panics};
 use super::faults::Fault;
-use super::judge::{Invariant, listen_for_panics};
 use super::kernel;
 use super::profile::{stretched, timing};
-use super::sabotage::Sabotage;
+use super::self_test::Sabotage;
 use super::world::World;
 
 const MS_PER_HOUR: f64 = 3_600_000.0;
@@ -71,7 +71,7 @@ impl Run {
         }
         world.run(1_000 * storm);
         let judge = world.judge.lock();
-        let sum = |of: fn(&super::guest::Guest) -> u64| world.guests.iter().map(of).sum();
+        let sum = |of: fn(&super::client::Guest) -> u64| world.guests.iter().map(of).sum();
         Run {
             seed,
             simulated_ms: world.now,

@@ -17,17 +17,18 @@ use crypto::Secret;
 use ipsec::types::{Millis, Segment};
 use raft::state::{Command, Configure, Draining, NodeId};
 
-use super::dice::Dice;
+use super::checker;
+use super::checker::Invariant;
+use super::client::{GATEWAY_TOML, Guest};
 use super::disk::Disk;
 use super::faults::Fault;
-use super::guest::{GATEWAY_TOML, Guest};
 use super::host::{Host, IKE, NAT_T, Sent};
-use super::judge::{self, Invariant};
 use super::life::Member;
 use super::lobby::Lobby;
 use super::network::{Life, Parcel, Shared, Way};
 use super::profile::{steps, stretched};
 use super::restore::Hosts;
+use super::rng::Dice;
 
 /// How long each part of a run takes at most.
 const FORMS_WITHIN_MS: u64 = 20_000;
@@ -44,7 +45,7 @@ pub struct World {
     pub dice: Dice,
     pub hosts: Vec<Host>,
     pub network: Shared,
-    pub judge: judge::Shared,
+    pub judge: checker::Shared,
     pub faults: Vec<(u64, Fault)>,
     pub next_fault: u64,
     pub counts: BTreeMap<&'static str, u64>,
@@ -82,7 +83,7 @@ impl World {
         let machines = [3, 3, 3, 4, 5][dice.index(5)];
         let address = |place: usize| SocketAddr::from((Ipv4Addr::new(198, 18, 0, 11 + place as u8), 7_400));
         let network = Shared::new(seed, (0..machines).map(address).collect());
-        let (judge, lobby) = (judge::Shared::default(), Lobby::default());
+        let (judge, lobby) = (checker::Shared::default(), Lobby::default());
         let hosts = (0..machines).map(|place| {
             let disk = Disk::new(Dice::of(seed, &format!("disk {place}")), judge.clone());
             let age = dice.between(1_000, 1_000_000);

@@ -13,9 +13,9 @@ use crate::types::{ChildSpi, Millis, Revision};
 use crate::wire::{NotifyType, Payload, Payloads};
 
 use super::failed;
-use crate::ike::distrust::closing;
 use crate::ike::exchange::Conclusion;
-use crate::ike::inform::delete_ike;
+use crate::ike::informational::delete_ike;
+use crate::ike::terminate::closing;
 use crate::ike::{Context, Endpoint, Event, Order, Verdict};
 
 /// How far the replacement of the current child has come.

@@ -25,9 +25,9 @@ use crate::wire::Header;
 use super::children::next_stale;
 use super::failed;
 use super::probe::Search;
-use crate::ike::distrust::closing;
 use crate::ike::exchange::down;
-use crate::ike::inform::{delete_ike, liveness};
+use crate::ike::informational::{delete_ike, liveness};
+use crate::ike::terminate::closing;
 use crate::ike::timer::Timers;
 use crate::ike::{Context, DropReason, Endpoint, Verdict, mobike};
 

@@ -14,15 +14,13 @@ use ipsec::limits::AUTHORITIES_MAX;
 use ipsec::policy::{CrlSource, Identity};
 
 use super::Compiler;
+use crate::config::EXPIRY_WARNING_S;
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::reader::{At, Reader, nearest};
-use crate::revocations::fetch::{Address, is_url};
+use crate::config::url::{Address, is_url};
 
 /// Octets of a chain as it is sent: it must fit into the fragments of one message.
 const CHAIN_LEN_MAX: usize = 12_000;
-/// A certificate that ends within this time is worth a word.
-const SOON_S: i64 = crate::watchman::EXPIRY_WARNING_S;
-
 /// All of `[authorities]`.
 pub(super) struct Trust<'a> {
     named: Vec<Named<'a>>,
@@ -223,7 +221,7 @@ impl<'a> Compiler<'a> {
             (ours, format!("the certificate of {name} expired on {}", day(until)))
         } else if now_s < from {
             (ours, format!("the certificate of {name} is valid from {} on only", day(from)))
-        } else if until - now_s < SOON_S {
+        } else if until - now_s < EXPIRY_WARNING_S {
             (false, format!("the certificate of {name} expires on {}", day(until)))
         } else {
             return;

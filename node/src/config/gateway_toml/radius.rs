@@ -9,7 +9,7 @@ use ipsec::radius::{Attribute, RestrictionPolicy};
 use super::Compiler;
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::reader::{At, Reader, nearest};
-use crate::radius::restrictions::MARKER;
+use crate::config::source::RESTRICTIONS_MARKER;
 
 /// Where servers are asked when nothing else is said (RFC 2865, 3); sessions are told at the next port.
 const PORT: u16 = 1812;
@@ -64,7 +64,7 @@ impl<'a> Compiler<'a> {
                 accounting: accounting.is_some_and(|at| at.value),
                 requests: requests.is_some_and(|at| at.value),
                 restrictions: RestrictionPolicy {
-                    warn_only: !self.source.files.contains_key(MARKER),
+                    warn_only: !self.source.files.contains_key(RESTRICTIONS_MARKER),
                     ignored: ignored.into_iter().map(|at| at.value).collect(),
                 },
             }));

@@ -13,6 +13,7 @@
 
 pub mod frame;
 pub(super) mod inlet;
+pub(super) mod receive;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -23,7 +24,7 @@ use ipsec::policy::Selector;
 use ipsec::types::{Epoch, Segment, Spi};
 use raft::state::NodeId;
 
-use super::outward::Packets;
+use super::outbound::Packets;
 use super::worker::Core;
 use crate::io::clock::Clock;
 use crate::io::{Outside, Route, SendBatch};

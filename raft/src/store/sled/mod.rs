@@ -14,9 +14,9 @@
 //! What no rule of ours mends: after a loss of power sled may find its own file corrupt, and the node has to come back under
 //! a new id (`raft/tests/power_cut.rs`).
 
-mod keeper;
 mod open;
 pub(super) mod pieces;
+mod writer;
 
 pub(super) use open::open;
 

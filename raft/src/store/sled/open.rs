@@ -2,28 +2,27 @@
 //! from the purge mark to the tail mark.
 
 use std::fs::{self, File};
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use prost::Message;
 
 use super::FILE;
-use super::keeper::{Place, SledKeeper, SledReader};
 use super::pieces::{
     self, Assembler, COMMITTED, Digest, ENTRIES_END, End, GENESIS, OWNER, PURGED, TAIL, VOTE, entry_key,
     owner, unframe,
 };
+use super::writer::{Place, SledKeeper, SledReader};
+use crate::metrics::Timings;
 use crate::store::codec::{LogIdMessage, VoteMessage};
 use crate::store::engine::Opened;
 use crate::store::error::StoreError;
 use crate::store::identity::sync_dir;
 use crate::store::record::Sealer;
 use crate::store::{Bounds, LogId, Vote};
-use crate::timings::Timings;
 
 /// sled's page cache, in octets. What is read often is in our own tail.
 const CACHE_LEN: u64 = 16 << 20;

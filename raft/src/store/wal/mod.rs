@@ -17,10 +17,10 @@
 
 pub(crate) mod frame;
 mod index;
-mod keeper;
 mod open;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

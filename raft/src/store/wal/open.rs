@@ -7,13 +7,13 @@ use std::sync::{Arc, RwLock};
 
 use super::frame::{Begin, Change, Digest, FRAME_LEN_MAX, Frame, GENESIS, SECTOR, VERSION, changes};
 use super::index::Index;
-use super::keeper::{End, WalKeeper, begin_segment};
+use super::writer::{End, WalKeeper, begin_segment};
 use super::{Content, Shelf, number_of, path_of};
+use crate::metrics::Timings;
 use crate::store::disk::{Disk, DiskFile};
 use crate::store::engine::Opened;
 use crate::store::error::StoreError;
 use crate::store::record::Sealer;
-use crate::timings::Timings;
 
 /// Opens the log in `dir`, or begins one.
 pub fn open(

@@ -7,10 +7,10 @@ use std::sync::{Arc, mpsc};
 use crypto::Secret;
 
 use super::frame::{Builder, Change, Frame, GENESIS, SECTOR, changes};
+use crate::metrics::Timings;
 use crate::state::{ClusterId, NodeId};
 use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::{DiskLog, Engine, Entry, LogId, LogStore, Payload, Peer, StoreError, Vote};
-use crate::timings::Timings;
 
 struct Fixture {
     held: DataDir,

@@ -7,7 +7,7 @@ use super::super::*;
 use crate::config::Report;
 
 #[allow(dead_code, reason = "each crate uses a part of it")]
-#[path = "../../../../../testbed/src/authority.rs"]
+#[path = "../../../../../testbed/src/support/ca.rs"]
 pub mod authority;
 
 use authority::{Authority, Key};

@@ -1,0 +1,108 @@
+//! Revisions of the gateway configuration.
+
+use serde::{Deserialize, Serialize};
+
+/// One revision, as `history` lists it and `apply` and `rollback` return it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigRevision {
+    pub revision: u64,
+    /// RFC 3339.
+    pub applied_at: String,
+    /// The node that the command was sent to.
+    pub node: String,
+    pub comment: Option<String>,
+    /// Set when it is a copy of an older revision.
+    pub rollback_of: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigShown {
+    /// `None`: nothing has been applied yet.
+    pub current: Option<ConfigRevision>,
+    /// A majority has said that this node is not behind. Else there may be newer revisions.
+    #[serde(default)]
+    pub confirmed: bool,
+    /// The text as applied, with secrets written into it replaced by fingerprints.
+    pub toml: String,
+    /// Everything that the text names by file.
+    pub files: Vec<FileShown>,
+    pub timing: Timing,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FileShown {
+    pub name: String,
+    pub octets: usize,
+    pub fingerprint: String,
+}
+
+/// What a timing profile means on this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timing {
+    pub profile: String,
+    pub heartbeat_ms: u64,
+    pub election_ms: [u64; 2],
+    pub probe_ms: u64,
+    pub suspect_ms: u64,
+    pub lease_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigDiff {
+    /// What the file is compared with; 0: nothing has been applied yet.
+    pub revision: u64,
+    pub changes: Vec<ConfigChange>,
+    /// `None` from a daemon of an older release.
+    #[serde(default)]
+    pub impact: Option<ConfigImpact>,
+    /// The reasons for which `apply` would refuse the file.
+    #[serde(default)]
+    pub conflicts: Vec<String>,
+}
+
+/// What a change does to the tunnels that are up. A tunnel is an IKE SA with its children.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigImpact {
+    pub tunnels_ended: u64,
+    /// Child SAs that end while their tunnel stays up.
+    pub children_ended: u64,
+    /// Tunnels that stay up and were authenticated with a secret that the change replaces.
+    pub tunnels_with_replaced_secret: u64,
+}
+
+/// What the backend finds out about a source before it is applied.
+#[derive(Clone, Debug, Default)]
+pub struct ConfigPreview {
+    pub impact: ConfigImpact,
+    /// What live nodes cannot enforce, one line each.
+    pub conflicts: Vec<String>,
+}
+
+/// One key that differs. `None`: absent on that side. Secrets appear as fingerprints.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigChange {
+    pub key: String,
+    pub old: Option<String>,
+    pub new: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigApplied {
+    #[serde(flatten)]
+    pub revision: ConfigRevision,
+    /// The revision before it, for `rollback`; 0: none.
+    pub previous: u64,
+    /// Changes of behaviour that the keys in `changes` do not show.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
+    pub changes: Vec<ConfigChange>,
+    /// Counted just before the commit. `None` from a daemon of an older release.
+    #[serde(default)]
+    pub impact: Option<ConfigImpact>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigHistory {
+    /// Newest first.
+    pub revisions: Vec<ConfigRevision>,
+}

@@ -1,0 +1,42 @@
+//! Short texts derived from API documents, shared by the command line and the status page.
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::Status;
+
+/// The answer in one line.
+pub fn headline(status: &Status) -> String {
+    let quorum = &status.quorum;
+    if status.cluster.is_none() {
+        return format!("not a member: {} belongs to no cluster", status.node);
+    }
+    if quorum.voters == 0 {
+        return format!("joining: {} has not received the cluster state yet", status.node);
+    }
+    if !quorum.has_quorum {
+        return format!(
+            "NO QUORUM: this node sees {} of {} voters. It owns nothing and sends nothing.",
+            quorum.up, quorum.voters
+        );
+    }
+    let noun = if quorum.voters == 1 { "node" } else { "nodes" };
+    let more = match quorum.spare {
+        0 => "none may fail".to_owned(),
+        1 => "one more may fail".to_owned(),
+        spare => format!("{spare} more may fail"),
+    };
+    let lagging = match quorum.lagging {
+        0 => String::new(),
+        lagging => format!(", {lagging} not replicating"),
+    };
+    format!("{} of {} {noun} up{lagging}: {more}", quorum.up, quorum.voters)
+}
+
+/// The word that JSON has for a value of an enum.
+pub fn word<T: Serialize>(value: &T) -> String {
+    match serde_json::to_value(value) {
+        Ok(Value::String(word)) => word,
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,10 @@
+//! Communication between nodes outside Raft: RPC, datagrams, cluster time, statistics and draining.
+
+pub mod drain;
+pub mod member_watch;
+pub mod mesh;
+pub mod propose;
+pub mod replication;
+pub mod rpc;
+pub mod stats;
+pub mod time;

@@ -1,0 +1,185 @@
+//! Decides which members replicate the log, and so which voters count as spare.
+//!
+//! Answering a request proves only that a process runs. The monitor gives each member a target, the head of the log at
+//! one moment, and replaces it when the member reaches it. A member that misses its target for `Timing::lag_max` lags.
+//! Lag is measured in time, not in entries, so the result does not depend on the commit rate.
+//!
+//! Every node runs its own monitor on the figures that it gathers. The result affects reports and the safety checks of
+//! `leave`, `drain` and `members remove`; Raft does not use it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use raft::continuity::Integrity;
+use raft::state::NodeId;
+use raft::{Cluster, Role};
+use tokio::time::Instant;
+
+use crate::api::SnapshotProgress;
+use crate::cluster::stats::Figures;
+use crate::config::units::grouped;
+
+/// Why a member that answers does not count as a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lag {
+    Snapshot(SnapshotProgress),
+    /// It has missed its target and is this many entries behind.
+    Behind(u64),
+    /// Its log may lack entries that it has acknowledged, which restricts its vote.
+    Unverified,
+    /// Its actors do not run yet.
+    Starting,
+}
+
+/// What a node reports about its replica. Older nodes do not send it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ReplicaFigures {
+    #[prost(bool, tag = "1")]
+    starting: bool,
+    /// Unlike `Figures::applied`, this includes blank and membership entries.
+    #[prost(uint64, tag = "2")]
+    applied: u64,
+    #[prost(uint64, tag = "3")]
+    last_log: u64,
+    /// From the leader: the last index that each member has acknowledged as durable, by node id.
+    #[prost(btree_map = "uint64, uint64", tag = "4")]
+    matched: BTreeMap<u64, u64>,
+    /// Bytes of the incoming snapshot, if there is one.
+    #[prost(uint64, optional, tag = "5")]
+    snapshot_received: Option<u64>,
+    #[prost(uint64, optional, tag = "6")]
+    snapshot_total: Option<u64>,
+    #[prost(bool, tag = "7")]
+    unverified: bool,
+}
+
+/// Remembers each member's target between observations. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicationMonitor(Arc<Mutex<History>>);
+
+#[derive(Debug, Default)]
+struct History {
+    /// The commit index at the last observation.
+    committed: u64,
+    targets: BTreeMap<NodeId, Target>,
+}
+
+#[derive(Debug)]
+struct Target {
+    position: Position,
+    set_at: Instant,
+    lagging: bool,
+}
+
+/// Both indexes matter: a follower applies entries before it flushes them, and without a majority only the leader's log
+/// grows.
+#[derive(Clone, Copy, Debug)]
+struct Position {
+    logged: u64,
+    applied: u64,
+}
+
+impl ReplicaFigures {
+    pub fn of(cluster: &Cluster) -> ReplicaFigures {
+        let (raft, snapshot) = (cluster.status(), cluster.snapshot_progress());
+        let matched = cluster.matched().into_iter().map(|(node, index)| (node.0, index.unwrap_or(0)));
+        ReplicaFigures {
+            starting: !cluster.is_started(),
+            applied: raft.applied.unwrap_or(0),
+            last_log: raft.last_log.unwrap_or(0),
+            matched: matched.collect(),
+            snapshot_received: snapshot.map(|snapshot| snapshot.received),
+            snapshot_total: snapshot.and_then(|snapshot| snapshot.total),
+            unverified: !matches!(cluster.integrity(), Integrity::Intact { .. }),
+        }
+    }
+
+    fn snapshot(&self) -> Option<SnapshotProgress> {
+        Some(SnapshotProgress { received_bytes: self.snapshot_received?, total_bytes: self.snapshot_total })
+    }
+}
+
+impl ReplicationMonitor {
+    /// Records one round of answers from `members` and returns those that answered but lag.
+    pub fn observe(
+        &self,
+        members: &[NodeId],
+        figures: &BTreeMap<NodeId, Figures>,
+        now: Instant,
+        lag_max: Duration,
+    ) -> BTreeMap<NodeId, Lag> {
+        // A deposed leader may not know yet that it is one.
+        let term = figures.values().map(|it| it.term).max();
+        let leader = figures.values().find(|it| it.role() == Some(Role::Leader) && Some(it.term) == term);
+        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Without the leader's answer the head must not fall to the position of a lagging node.
+        let known = if leader.is_some() { 0 } else { history.committed };
+        let committed = figures.values().filter_map(|it| it.committed).fold(known, u64::max);
+        history.committed = committed;
+        let leader = leader.and_then(|leader| leader.replica.as_ref());
+        let head = Position { logged: leader.map_or(committed, |it| it.last_log), applied: committed };
+
+        let targets = &mut history.targets;
+        targets.retain(|node, _| members.contains(node));
+        let mut lagging = BTreeMap::new();
+        for &node in members {
+            let target =
+                targets.entry(node).or_insert(Target { position: head, set_at: now, lagging: false });
+            // A member that is down keeps its target, so it does not count on its return until it has caught up.
+            let Some(figures) = figures.get(&node) else { continue };
+            let replica = figures.replica.as_ref();
+            let applied = replica.map_or(figures.committed.unwrap_or(0), |it| it.applied);
+            let logged = leader.and_then(|it| it.matched.get(&node.0).copied()).unwrap_or(applied);
+            let position = Position { logged, applied };
+            target.update(position, head, now, lag_max);
+            let lag = match replica.and_then(ReplicaFigures::snapshot) {
+                Some(snapshot) => Some(Lag::Snapshot(snapshot)),
+                None if target.lagging => Some(Lag::Behind(position.behind(head))),
+                None if replica.is_some_and(|it| it.unverified) => Some(Lag::Unverified),
+                None => replica.is_some_and(|it| it.starting).then_some(Lag::Starting),
+            };
+            lagging.extend(lag.map(|lag| (node, lag)));
+        }
+        lagging
+    }
+}
+
+impl Target {
+    fn update(&mut self, position: Position, head: Position, now: Instant, lag_max: Duration) {
+        // Half the limit to recover, so that a member near the limit does not flap.
+        let limit = if self.lagging { lag_max / 2 } else { lag_max };
+        let late = now.saturating_duration_since(self.set_at) > limit;
+        // The head can be below the target: a new leader discards uncommitted entries.
+        if position.behind(head) == 0 {
+            *self = Target { position: head, set_at: now, lagging: false };
+        } else if position.behind(self.position) == 0 {
+            *self = Target { position: head, set_at: now, lagging: late };
+        } else {
+            self.lagging |= late;
+        }
+    }
+}
+
+impl Position {
+    fn behind(self, other: Position) -> u64 {
+        other.logged.saturating_sub(self.logged).max(other.applied.saturating_sub(self.applied))
+    }
+}
+
+/// Completes a sentence whose subject is the node.
+impl fmt::Display for Lag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Lag::Snapshot(snapshot) => write!(f, "is receiving a snapshot: {snapshot}"),
+            Lag::Behind(1) => f.write_str("is 1 entry behind"),
+            Lag::Behind(entries) => write!(f, "is {} entries behind", grouped(*entries)),
+            Lag::Unverified => f.write_str("has an unverified log"),
+            Lag::Starting => f.write_str("has not finished starting"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,34 @@
+//! Reports in health when this node does not enforce the newest revision, and retries it when the host changes.
+
+use std::time::Duration;
+
+use crate::cluster::member_watch::MemberWatch;
+use crate::config::active::CurrentGateway;
+use crate::observe::{HealthCode, Observe};
+
+/// How often the host's addresses and settings are read.
+const INSPECT_EVERY: Duration = Duration::from_secs(1);
+
+/// Runs until the daemon stops.
+pub async fn run(member: MemberWatch, gateway: CurrentGateway, observe: Observe) {
+    let cluster = member.wait().await;
+    let mut agreed = gateway.watch_agreed();
+    loop {
+        gateway.inspect_host().await;
+        // Before the first decision the state may still be that of an old snapshot.
+        if agreed.borrow_and_update().revision > 0 {
+            gateway.follow(&cluster.state());
+        }
+        let problem = gateway.problem();
+        let usable = !gateway.is_unusable();
+        for (code, applies) in
+            [(HealthCode::ConfigNotEnforced, usable), (HealthCode::ConfigUnusable, !usable)]
+        {
+            observe.check(code, applies && problem.is_some(), || problem.clone().unwrap_or_default());
+        }
+        tokio::select! {
+            _ = agreed.changed() => {}
+            () = tokio::time::sleep(INSPECT_EVERY) => {}
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The daemon's background tasks. Each receives the handles that it uses.
+
+pub mod carrier;
+pub mod config_monitor;
+pub mod filter_sync;
+pub mod health;
+pub mod host;
+pub mod pmtu;
+pub mod stats;
+pub mod steering;
+pub mod time_sync;
+pub mod watchdog;

@@ -1,0 +1,19 @@
+//! Detects a failed node and moves its segments to others, without ever having two owners (I6).
+//!
+//! ```text
+//!   heartbeat ─> detector ─> monitor ─┬─> election                            the leader failed: elect one at once
+//!                                     └─> takeover ─> fencing ─> placement    an owner failed: fence it, then reassign
+//! ```
+//!
+//! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
+//! sequence numbers the previous one had received.
+
+pub mod detector;
+pub mod election;
+pub mod fencing;
+pub mod heartbeat;
+pub mod liveness;
+pub mod monitor;
+pub mod placement;
+pub mod replay_checkpoint;
+pub mod takeover;

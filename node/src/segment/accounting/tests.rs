@@ -1,0 +1,162 @@
+//! What a server hears of a session whose segment is taken up again, whose IKE SA is rekeyed, and which ends.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use crypto::hash::md5;
+use ipsec::record::{Change, Guard, Step};
+use ipsec::types::Revision;
+use raft::state::{Assign, Cause, Command};
+use tokio::net::UdpSocket;
+
+use super::*;
+use crate::config::{GatewaySource, compile};
+use crate::golden;
+use crate::segment::tests::{SEGMENT, established};
+use crate::test_support::{end, member, until};
+
+const SECRET: &str = "between us and nobody else";
+
+/// A socket behind a port that is free too, as servers have theirs.
+async fn server() -> (UdpSocket, SocketAddr) {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, SocketAddr::new(address.ip(), address.port() - 1))
+}
+
+/// What the server is told next, as attributes; it confirms that. On a busy machine it hears the `last` thing again.
+async fn hear(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8, Vec<u8>> {
+    let mut buffer = [0; 4_096];
+    let (length, from) = loop {
+        let heard = tokio::time::timeout(Duration::from_secs(20), server.recv_from(&mut buffer)).await;
+        let (length, from) = heard.expect("nothing is told").unwrap();
+        if buffer[..length] != **last {
+            break (length, from);
+        }
+    };
+    *last = buffer[..length].to_vec();
+    let (request, mut at, mut attributes) = (&buffer[..length], 20, BTreeMap::new());
+    while at < length {
+        let end = at + usize::from(request[at + 1]);
+        attributes.insert(request[at], request[at + 2..end].to_vec());
+        at = end;
+    }
+    let proof = md5(&[&[5, request[1], 0, 20], &request[4..20], SECRET.as_bytes()]);
+    server.send_to(&[&[5, request[1], 0, 20][..], &proof].concat(), from).await.unwrap();
+    attributes
+}
+
+fn gateway(server: SocketAddr) -> String {
+    format!(
+        r#"version = 1
+[radius.corp]
+servers = "{server}"
+secret = "{SECRET}"
+accounting = true
+[connections.staff]
+local  = {{ id = "gw", auth = "psk" }}
+remote = {{ id = "*", auth = "psk" }}
+[connections.staff.children.net]
+local_ts = "10.10.0.0/24"
+remote_ts = "10.20.0.0/24"
+[secrets.all]
+ids = "*"
+psk = "a pre-shared key of some length"
+"#
+    )
+}
+
+//= test RA-7
+//= test RA-11
+#[tokio::test(flavor = "multi_thread")]
+async fn one_session_from_the_first_ike_sa_to_the_last() {
+    let dir = tempfile::tempdir().unwrap();
+    let (shared, routes, stop) = member(dir.path()).await;
+    until(|| routes.served() == Segment::COUNT).await;
+    let ((server, address), mut last) = (server().await, Vec::new());
+    let source = GatewaySource { toml: gateway(address), ..GatewaySource::default() };
+    shared.gateway.enforce(Arc::new(compile(&source, 1).unwrap()));
+
+    let cluster = shared.cluster.clone();
+    let grant = || cluster.state().segment(SEGMENT);
+    let owner = grant().owner.unwrap();
+    let change = async |spi: Spi, steps| {
+        let guard = Guard { segment: SEGMENT, epoch: grant().epoch, incarnation: owner.incarnation };
+        let revision = cluster.state().record(spi).map_or(Revision(0), |record| record.revision);
+        let change = Change { guard, spi, revision, at: SystemClock.utc(), steps };
+        cluster.propose(Command::Sa(change)).await.unwrap();
+    };
+    let session = Session {
+        id: established().spi,
+        epoch: grant().epoch,
+        radius: "corp".into(),
+        user: b"Alice".to_vec(),
+        class: vec![b"abc".to_vec()],
+        since: SystemClock.utc(),
+        until: None,
+        interim_ms: None,
+    };
+    // Else they are at their end, and closed.
+    let now = SystemClock.utc();
+    let mut first = IkeRecord { session: Some(session), established_at: now, ..established() };
+    first.children[0].established_at = now;
+    change(first.spi, vec![Step::Establish(Box::new(first.clone()))]).await;
+    let start = hear(&server, &mut last).await;
+    let status = |told: &BTreeMap<u8, Vec<u8>>| told[&40][3];
+    assert_eq!(status(&start), 1);
+    assert_eq!((&start[&1][..], &start[&25][..]), (&b"Alice"[..], &b"abc"[..]));
+
+    let assign = Command::Assign(Assign {
+        segments: vec![(SEGMENT, grant().epoch)],
+        to: owner.node,
+        incarnation: owner.incarnation,
+        standby: None,
+        cause: Cause::Moved,
+        at: SystemClock.utc(),
+        takeover: None,
+    });
+    cluster.propose(assign).await.unwrap();
+    let goes_on = hear(&server, &mut last).await;
+    assert_eq!(status(&goes_on), 3, "the next owner begins no other one");
+
+    let heir = Spi(first.spi.0 + 1);
+    let successor = IkeRecord { spi: heir, children: vec![], session: None, ..first.clone() };
+    change(first.spi, vec![Step::AddIke(Box::new(successor)), Step::Inherit { by: heir }]).await;
+    change(first.spi, vec![Step::Remove { why: Why::Rekeyed }]).await;
+    change(heir, vec![Step::Remove { why: Why::PeerSilent }]).await;
+    let stop_of_it = hear(&server, &mut last).await;
+    assert_eq!((status(&stop_of_it), stop_of_it[&49][3]), (2, 2), "a lost carrier, and nothing in between");
+    for told in [&goes_on, &stop_of_it] {
+        assert_eq!(told[&44], start[&44], "one id");
+        assert_eq!((&told[&25], &told[&32]), (&start[&25], &start[&32]));
+    }
+    end(&shared, &stop).await;
+}
+
+#[test]
+fn golden_book() {
+    let account = Account {
+        id: 0x0700_0000_1234_5678,
+        radius: "corp".into(),
+        user: b"Anna".to_vec(),
+        class: vec![vec![1, 2]],
+        gateway: "gw.example.org".into(),
+        called: "192.0.2.1".into(),
+        calling: "198.51.100.7".into(),
+        addresses: vec!["10.99.0.7".into(), "2001:db8::7".into()],
+        since: 1_700_000_000_000,
+        packets_in: 1,
+        octets_in: 5_000_000_000,
+        packets_out: 3,
+        octets_out: 4,
+    };
+    let told = account.tell(Moment::Interim, None, Millis(1_700_000_060_999)).unwrap();
+    assert_eq!((told.lasted_s, told.usage, told.addresses.len()), (60, account.usage(), 2));
+    assert!(
+        Account { calling: "nobody".into(), ..account.clone() }
+            .tell(Moment::Start, None, Millis(0))
+            .is_none()
+    );
+    let book = Book { segment: 7, whole: true, accounts: vec![account], over: vec![9] };
+    let old = golden::same("asks/accounts.v1.bin", &prost::Message::encode_to_vec(&book));
+    assert_eq!(<Book as prost::Message>::decode(&old[..]), Ok(book));
+}

@@ -1,0 +1,97 @@
+//! Starts a new era when a majority is reachable but too few of its logs are verified for an ordinary election.
+//!
+//! A voter without a leader polls the others with a pre-vote for the new era, which changes nothing on them. It campaigns once
+//! every poll for `GRACE` has called for it. The wait only avoids needless discontinuities; safety does not depend on it.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::{Duration, SystemTime};
+
+use crypto::rng::{OsRng, Rng};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::cluster::Inner;
+use crate::continuity::rules::{Outlook, Polled, era, era_of, first_term, next_era, outlook};
+use crate::state::NodeId;
+use crate::transport::{Ballot, Lane, Reply, Request};
+use crate::types::RaftStatus;
+
+/// Time for an intact voter to restart or reconnect, and for a leader to reach this node.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// Election timeouts without a leader before the first poll.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+/// Runs until the node is closed.
+pub async fn run(node: Weak<Inner>) {
+    let Some(every) = node.upgrade().map(|node| node.timing.election_max) else { return };
+    let (mut due_since, mut before) = (None, Outlook::Wait);
+    loop {
+        tokio::time::sleep(every).await;
+        let Some(node) = node.upgrade() else { return };
+        node.raft.allow_elections();
+        let status = node.raft.status();
+        let silence = status.quorum_acked.unwrap_or(Duration::MAX);
+        let silence = silence.min(node.raft.continuity().since_leader_contact());
+        let leads_alone = status.leader == Some(status.node) && status.voters == [status.node];
+        if silence < LEADERLESS_TIMEOUTS * every || leads_alone || !status.voters.contains(&status.node) {
+            due_since = None;
+            continue;
+        }
+        let (now, known_era) = poll(&node, &status).await;
+        if std::mem::replace(&mut before, now) != now && now == Outlook::AwaitMissingEntries {
+            tracing::warn!("acknowledged log entries are missing; waiting for the voters that may have them");
+        }
+        let Outlook::NewEra { rank } = now else {
+            due_since = None;
+            continue;
+        };
+        if due_since.get_or_insert_with(Instant::now).elapsed() >= GRACE * (rank + 1) {
+            due_since = None;
+            // openraft remembers the highest commit that a leader has announced, and as leader it would announce that one
+            // again although the new era lacks the entry. Only a new process forgets it.
+            let status = node.raft.status();
+            if status.cluster_committed > status.committed {
+                tracing::warn!(
+                    "a new era is due and will lack committed entries; restarting before the campaign"
+                );
+                node.published.superseded.send_replace(true);
+                return;
+            }
+            let clock = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+            let era = next_era(known_era, clock, OsRng.u64() as u16);
+            tracing::warn!(era, "no majority of voters has a verified log; starting a new era");
+            if let Err(error) = node.raft.campaign_after(first_term(era)).await {
+                tracing::debug!(error, "the campaign for a new era did not start");
+            }
+        }
+    }
+}
+
+/// Asks the other voters. Returns the outlook, and the highest era that any of them knows.
+async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
+    let continuity = node.raft.continuity();
+    let (me, last) = (status.node, continuity.last());
+    let ballot = Ballot::poll(me, last);
+    let peers = node.raft.ballots().nodes;
+    let ask = async |voter: NodeId| {
+        let link = node.links.link(voter, peers.get(&voter)?, Lane::Urgent)?;
+        match link.call(Request::PreVote(ballot), node.timing.election_max).await {
+            Ok(Reply::Vote(answer)) => Some((voter, answer)),
+            _ => None,
+        }
+    };
+    let answers = join_all(status.voters.iter().filter(|voter| **voter != me).map(|voter| ask(*voter))).await;
+    let mut known_era = era(status.term).max(era_of(last));
+    let own = Polled { last, integrity: Some(continuity.integrity()), granted: true };
+    let mut polled = BTreeMap::from([(me, own)]);
+    for (voter, answer) in answers.into_iter().flatten() {
+        known_era = known_era.max(era(answer.vote.term));
+        polled.insert(
+            voter,
+            Polled { last: answer.last, integrity: answer.integrity, granted: answer.granted },
+        );
+    }
+    (outlook(me, &status.voter_sets, &polled), known_era)
+}

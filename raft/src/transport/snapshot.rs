@@ -1,0 +1,247 @@
+//! A snapshot on its way from the leader to a node that was away too long.
+//!
+//! ```text
+//!   leader: file ─ unseal ─> pieces of 8 KiB ~~~ own connection ~~~> seal anew ─> file ─ verified ─> Raft
+//! ```
+//!
+//! Streamed on both sides: a piece is read when the one before it has gone out, and taken when it is on its way to the
+//! disk. At the end both sides compare length and digest, and the receiver reads the whole state once before Raft hears
+//! of it: a broken snapshot is refused and the node goes on as it was.
+//!
+//! The transfer has no deadline, and it cannot be resumed. The sender paces it in bursts: unpaced TCP fills the queue of a
+//! slow link, which delays heartbeats until an election cancels the transfer.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crypto::Secret;
+use crypto::hash::sha256;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::message::{Body, SnapshotBegin, SnapshotEnd, SnapshotPiece};
+use super::wire::Wire;
+use super::{Handler, LinkError};
+use crate::progress::Transfer;
+use crate::store::snapshot::{Meta, SnapshotFile, Snapshots};
+use crate::store::{StoreError, Vote};
+
+/// Bytes in one piece, which is also the smallest burst.
+const PIECE_LEN: usize = 8 * 1024;
+
+/// Pieces in the largest burst.
+const BURST_MAX: u32 = 512;
+
+/// Pieces between the disk and the connection.
+const PIECES_AHEAD: usize = 32;
+
+/// What both sides compute over the pieces: a chain, so it needs nothing but the last value.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Sum {
+    length: u64,
+    digest: [u8; 32],
+}
+
+impl Sum {
+    fn add(&mut self, piece: &[u8]) {
+        self.length += piece.len() as u64;
+        self.digest = sha256(&[&self.digest, piece]);
+    }
+
+    fn end(&self) -> SnapshotEnd {
+        SnapshotEnd { length: self.length, digest: self.digest.to_vec() }
+    }
+}
+
+/// Sends all of it and waits until it is installed; the receiver's vote. One burst occupies the link for about `burst_time`.
+pub async fn send(
+    wire: &Wire,
+    vote: Vote,
+    file: SnapshotFile,
+    burst_time: Duration,
+) -> Result<Vote, LinkError> {
+    let (id, mut answer) = wire.expect()?;
+    let answer = tokio::select! {
+        // Before the end it can only be a refusal.
+        early = &mut answer => early,
+        sent = send_pieces(wire, id, vote, file, burst_time) => {
+            sent.inspect_err(|_| wire.forget(id))?;
+            answer.await
+        }
+    };
+    match answer {
+        Ok(Body::SnapshotTaken(vote)) => Ok(vote.into()),
+        Ok(Body::Failed(why)) => Err(LinkError::Failed(why)),
+        Ok(_) => Err(LinkError::Failed("the answer is to another question".into())),
+        Err(_) => Err(LinkError::Failed(wire.why_ended())),
+    }
+}
+
+async fn send_pieces(
+    wire: &Wire,
+    id: u64,
+    vote: Vote,
+    file: SnapshotFile,
+    burst_time: Duration,
+) -> Result<(), LinkError> {
+    let unreadable = |error| LinkError::Failed(format!("the snapshot cannot be read: {error}"));
+    let file_len = Some(file.file_len().map_err(unreadable)?);
+    let mut begin = Some(SnapshotBegin { file_len, ..SnapshotBegin::new(vote, &file.meta) });
+    let (pieces, mut ahead) = mpsc::channel(PIECES_AHEAD);
+    tokio::task::spawn_blocking(move || read_pieces(&file, &pieces));
+    let (mut sum, mut burst) = (Sum::default(), 1);
+    loop {
+        // Measured for each burst, so that distance and other traffic do not shrink the next one.
+        let begun = Instant::now();
+        wire.round_trip().await?;
+        let latency = begun.elapsed();
+        for _ in 0..burst {
+            let Some(octets) = ahead.recv().await.transpose().map_err(unreadable)? else {
+                return wire.send(id, Body::SnapshotEnd(sum.end())).await;
+            };
+            sum.add(&octets);
+            wire.send(id, Body::SnapshotPiece(SnapshotPiece { begin: begin.take(), octets })).await?;
+        }
+        wire.round_trip().await?;
+        burst = next_burst(burst, begun.elapsed().saturating_sub(2 * latency), burst_time);
+    }
+}
+
+/// Scales a burst of `pieces` that occupied the link for `took` towards `target`. It at most doubles.
+fn next_burst(pieces: u32, took: Duration, target: Duration) -> u32 {
+    let scaled = f64::from(pieces) * target.div_duration_f64(took.max(target / 2));
+    (scaled as u32).clamp(1, BURST_MAX)
+}
+
+/// At least one piece, of an empty file too: the first one says what it is of.
+fn read_pieces(file: &SnapshotFile, pieces: &mpsc::Sender<io::Result<Vec<u8>>>) {
+    let sent = (|| {
+        let mut reader = file.reader()?;
+        loop {
+            let mut octets = Vec::with_capacity(PIECE_LEN);
+            reader.by_ref().take(PIECE_LEN as u64).read_to_end(&mut octets)?;
+            let last = octets.len() < PIECE_LEN;
+            // An error means that nobody sends it any more.
+            if pieces.blocking_send(Ok(octets)).is_err() || last {
+                return Ok(());
+            }
+        }
+    })();
+    if let Err(error) = sent {
+        let _ = pieces.blocking_send(Err(error));
+    }
+}
+
+/// A snapshot that is being received.
+pub struct Incoming {
+    vote: Vote,
+    sum: Sum,
+    /// An empty one is the end.
+    pieces: mpsc::Sender<Option<Secret>>,
+    written: JoinHandle<Result<SnapshotFile, StoreError>>,
+    progress: Arc<Transfer>,
+    last_piece: Instant,
+}
+
+impl Incoming {
+    pub fn begin(begin: SnapshotBegin, cluster: &dyn Handler) -> Incoming {
+        tracing::info!(bytes = begin.file_len, "receiving a snapshot");
+        let (snapshots, progress) = cluster.begin_snapshot(begin.file_len);
+        let (vote, meta) = begin.into_parts();
+        let (pieces, queue) = mpsc::channel(PIECES_AHEAD);
+        let written = tokio::task::spawn_blocking(move || write_pieces(meta, queue, &snapshots));
+        Incoming { vote, sum: Sum::default(), pieces, written, progress, last_piece: Instant::now() }
+    }
+
+    /// The time since the last piece.
+    pub fn idle(&self) -> Duration {
+        self.last_piece.elapsed()
+    }
+
+    /// False when it cannot be written; `install` tells why.
+    pub async fn take(&mut self, octets: Vec<u8>) -> bool {
+        self.sum.add(&octets);
+        self.progress.set_received(self.sum.length);
+        let queued = self.pieces.send(Some(Secret::from(octets))).await.is_ok();
+        self.last_piece = Instant::now();
+        queued
+    }
+
+    /// All pieces are there, if what the sender says fits them.
+    pub async fn install(self, end: SnapshotEnd, cluster: Arc<dyn Handler>) -> Result<Vote, String> {
+        if self.sum.end() != end {
+            return Err("the snapshot did not arrive whole".into());
+        }
+        // When it is gone the writing has failed, and says so below.
+        let _ = self.pieces.send(None).await;
+        drop(self.pieces);
+        let file = match self.written.await {
+            Ok(written) => written.map_err(|error| {
+                cluster.snapshot_failed(&error);
+                error.to_string()
+            })?,
+            Err(error) => return Err(error.to_string()),
+        };
+        cluster.install_snapshot(self.vote, file).await
+    }
+
+    /// Why it could not be written.
+    pub async fn why(self) -> String {
+        drop(self.pieces);
+        match self.written.await {
+            Ok(Ok(_)) => "it was cut short".into(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        }
+    }
+}
+
+fn write_pieces(
+    meta: Meta,
+    queue: mpsc::Receiver<Option<Secret>>,
+    snapshots: &Snapshots,
+) -> Result<SnapshotFile, StoreError> {
+    let mut pieces = Pieces { queue, piece: Secret::default(), at: 0, ended: false };
+    snapshots.receive(meta, &mut pieces)
+}
+
+/// The pieces as one stream of octets, which ends with an error unless its end was told.
+struct Pieces {
+    queue: mpsc::Receiver<Option<Secret>>,
+    piece: Secret,
+    at: usize,
+    ended: bool,
+}
+
+impl Read for Pieces {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.at == self.piece.len() && !self.ended {
+            match self.queue.blocking_recv() {
+                Some(Some(piece)) => (self.piece, self.at) = (piece, 0),
+                Some(None) => self.ended = true,
+                None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the sender gave up")),
+            }
+        }
+        let length = out.len().min(self.piece.len() - self.at);
+        out[..length].copy_from_slice(&self.piece.as_bytes()[self.at..self.at + length]);
+        self.at += length;
+        Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_follows_link_rate() {
+        let ms = Duration::from_millis;
+        for (pieces, took, next) in
+            [(1, 0, 2), (8, 10, 16), (8, 40, 10), (8, 50, 8), (8, 200, 2), (1, 9_000, 1), (400, 1, BURST_MAX)]
+        {
+            assert_eq!(next_burst(pieces, ms(took), ms(50)), next, "{pieces} pieces in {took} ms");
+        }
+    }
+}

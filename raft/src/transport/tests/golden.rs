@@ -1,0 +1,142 @@
+//! What links carry is read and written as it ever was: one file for each message, and for each form of an answer.
+
+use super::super::frame::{self, GREETING_LEN_MAX};
+use super::super::message::{
+    Body, Frame, Hello, Nothing, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome,
+};
+use super::super::{
+    Append, Appended, Ballot, BallotAnswer, Reply, Request, TransferLeader, Transferred, Unproposed,
+};
+use super::*;
+use crate::golden;
+use crate::store::snapshot::Meta;
+use crate::store::{Entry, LogId, Members, Payload, Vote};
+use crate::transport::LeaderProof;
+use crate::types::Integrity;
+
+const VOTE: Vote = Vote { term: 7, node: 2, committed: true };
+const LAST: LogId = LogId { term: 6, node: 1, index: 300 };
+
+fn members() -> Members {
+    let nodes = (1..=2).map(|id| (id, Peer { name: format!("n{id}"), address: "198.18.0.11:7400".into() }));
+    Members { voters: vec![[1].into(), [1, 2].into()], nodes: nodes.collect() }
+}
+
+fn requests() -> Vec<(&'static str, Request)> {
+    let payloads = [
+        Payload::Blank,
+        Payload::Command(Arc::new(Secret::from_slice(b"a command"))),
+        Payload::Members(members()),
+    ];
+    let entry = |(at, payload)| Entry { id: LogId { index: 301 + at as u64, ..LAST }, payload };
+    let entries = payloads.into_iter().enumerate().map(entry).collect();
+    let ballot = Ballot { vote: VOTE, last: Some(LAST), transfer: true, marked: false };
+    vec![
+        (
+            "append",
+            Request::Append(Append {
+                vote: VOTE,
+                previous: Some(LAST),
+                entries,
+                committed: Some(LAST),
+                proof: None,
+            }),
+        ),
+        (
+            "append-with-proof",
+            Request::Append(Append {
+                vote: VOTE,
+                previous: None,
+                entries: Vec::new(),
+                committed: None,
+                proof: Some(LeaderProof { sent_at: 9, confirmed_at: Some(8), last: Some(LAST) }),
+            }),
+        ),
+        ("vote", Request::Vote(ballot)),
+        ("vote-marked", Request::Vote(Ballot { marked: true, ..ballot })),
+        ("pre-vote", Request::PreVote(ballot)),
+        (
+            "transfer-leader",
+            Request::TransferLeader(TransferLeader { from: VOTE, to: NodeId(3), last: Some(LAST) }),
+        ),
+        ("propose", Request::Propose(Arc::new(Secret::from_slice(b"a command")))),
+        ("barrier", Request::Barrier),
+        ("digest", Request::Digest(301)),
+    ]
+}
+
+fn replies() -> Vec<(&'static str, Reply)> {
+    let leader = (NodeId(2), Peer { name: "n2".into(), address: "198.18.0.12:7400".into() });
+    let changed = Transferred::VoteChanged { expected: VOTE, actual: Vote { term: 8, ..VOTE } };
+    let not_flushed = Transferred::NotFlushed { expected: Some(LAST), actual: None };
+    vec![
+        ("appended-all", Reply::Append(Appended::All)),
+        ("appended-part", Reply::Append(Appended::Part(Some(LAST)))),
+        ("appended-conflict", Reply::Append(Appended::Conflict)),
+        ("appended-higher-vote", Reply::Append(Appended::HigherVote(VOTE))),
+        ("voted", Reply::Vote(BallotAnswer { vote: VOTE, granted: true, last: Some(LAST), integrity: None })),
+        (
+            "voted-behind",
+            Reply::Vote(BallotAnswer {
+                vote: VOTE,
+                granted: false,
+                last: None,
+                integrity: Some(Integrity::Behind { era: 3, mark: LAST }),
+            }),
+        ),
+        ("transferred", Reply::TransferLeader(Transferred::Accepted)),
+        ("transferred-vote-changed", Reply::TransferLeader(changed)),
+        ("transferred-not-flushed", Reply::TransferLeader(not_flushed)),
+        ("proposed", Reply::Proposed(Ok(301))),
+        ("proposed-not-leader", Reply::Proposed(Err(Unproposed::NotLeader(Some(leader))))),
+        ("proposed-unknown", Reply::Proposed(Err(Unproposed::Unknown))),
+        ("digest-is", Reply::Digest(Some([9; 32]))),
+        ("digest-is-past", Reply::Digest(None)),
+    ]
+}
+
+/// What is neither a request to a node nor the answer to one.
+fn others() -> Vec<(&'static str, Body)> {
+    let cluster = CLUSTER.0.to_vec();
+    let hello = Hello { speaks_min: 1, speaks_max: 2, cluster, from: 1, to: 2, lane: 3, speaks: 1 };
+    let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LAST) };
+    let piece = SnapshotPiece { begin: Some(SnapshotBegin::new(VOTE, &meta)), octets: vec![3; 20] };
+    vec![
+        ("hello", Body::Hello(hello)),
+        ("welcome", Body::Welcome(Welcome { version: 1 })),
+        ("refused", Body::Refused("why".into())),
+        ("ping", Body::Ping(Nothing {})),
+        ("pong", Body::Pong(Nothing {})),
+        ("failed", Body::Failed("why".into())),
+        ("ask", Body::Ask(vec![1, 2, 3])),
+        ("answer", Body::Answer(vec![3, 2, 1])),
+        ("snapshot-piece", Body::SnapshotPiece(piece)),
+        ("snapshot-end", Body::SnapshotEnd(SnapshotEnd { length: 20, digest: vec![9; 32] })),
+        ("snapshot-taken", Body::SnapshotTaken(VOTE.into())),
+    ]
+}
+
+/// The message in a golden frame.
+async fn kept(name: &str, body: Body) -> Body {
+    let octets = frame::encode(Frame::new(7, body.clone()), GREETING_LEN_MAX).expect("it is short");
+    let octets = golden::same(&format!("links/{name}.v1.bin"), octets.as_bytes());
+    let (id, old) =
+        frame::read(&mut octets.as_slice(), GREETING_LEN_MAX).await.expect("an old frame is read");
+    assert_eq!((id, &old), (7, &body), "{name}");
+    old
+}
+
+#[test]
+fn golden_messages() {
+    run(async {
+        for (name, request) in requests() {
+            assert_eq!(Request::try_from(kept(name, Body::from(&request)).await), Ok(request), "{name}");
+        }
+        for (name, reply) in replies() {
+            assert_eq!(Reply::try_from(kept(name, Body::from(&reply)).await), Ok(reply), "{name}");
+        }
+        for (name, body) in others() {
+            kept(name, body).await;
+        }
+    });
+}

@@ -1,0 +1,117 @@
+//! Catching up over a link that is so slow that one transfer outlasts the timeouts of the links (10 s in profile `ci`).
+
+use std::time::{Duration, Instant};
+
+use super::Scenario;
+use super::spare_voters::{follower, health_text, member_row, padded_gateway, wait_spare};
+use crate::ensure;
+use crate::fixtures::single_node::Gateway;
+use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::pontoon::Build;
+use crate::net::world::{Bed, eventually};
+use crate::support::outcome::{Context, Result};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "u2-slow-snapshot",
+        what: "a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)",
+        run: slow_snapshot,
+    },
+    Scenario {
+        name: "u2-slow-append",
+        what: "a log entry of 1 MB reaches a voter at 600 kbit/s (tc)",
+        run: slow_append,
+    },
+];
+
+const PATIENCE: Duration = Duration::from_secs(90);
+/// Bytes in one revision of the configuration, just below the limit.
+const REVISION_LEN: usize = 1_000_000;
+/// An unpaced transfer fills this queue, and heartbeats then time out behind it.
+const DEEP_QUEUE: Duration = Duration::from_secs(3);
+
+/// One voter, because an election on a busy host would restart the transfer.
+fn slow_snapshot(bed: &Bed) -> Result {
+    let shape = Shape { nodes: 2, members: Some(1), build: Build::Tiny, ..Shape::unhurried() };
+    let mut cluster = Cluster::start(bed, shape, &Gateway::default().toml())?;
+    let (first, joiner) = (Edge::named("edge-1")?, Edge::named("edge-2")?);
+    for _ in 0..3 {
+        cluster.node(first).apply(&padded_gateway(REVISION_LEN))?;
+    }
+    force_snapshots(&cluster)?;
+    cluster.throttle(joiner, "1600kbit", DEEP_QUEUE)?;
+
+    let token = cluster.node(first).must(&["token", "create"])?;
+    let address = first.advertised();
+    let words = ["join", &address, "--token", token.trim()];
+    let begun = Instant::now();
+    let impatient = cluster.node(joiner).tell(&[&words[..], &["--deadline", "1s"]].concat())?;
+    ensure!(impatient.code == Some(7), "a join past its deadline ends with {:?}", impatient.code);
+    let mut join = cluster.node(joiner).begin(&words)?;
+    // Reported last, so that a transfer that never ends is not taken for a missing report.
+    let shown = eventually(PATIENCE / 3, || shows_progress(&cluster, first, joiner));
+    ensure!(join.wait_end(PATIENCE).context("join")?.success(), "the join failed: {}", join.log());
+    bed.note(format_args!("joined after {:.1} s", begun.elapsed().as_secs_f64()));
+    shown?;
+    ensure!(join.log().contains("is receiving a snapshot: "), "the join shows no progress: {}", join.log());
+    let log = cluster.node(joiner).log();
+    let transfers = log.lines().filter(|line| line.contains("receiving a snapshot bytes=")).count();
+    ensure!(transfers == 1, "the snapshot was sent {transfers} times");
+    cluster.join(joiner)?;
+    eventually(PATIENCE, || {
+        let row = member_row(cluster.node(first), joiner)?;
+        ensure!(row["vote"] == "voter" && row["replicating"] == true, "{first} shows {row}");
+        Ok(())
+    })?;
+    cluster.wait_settled()
+}
+
+/// Commits entries until every member has a snapshot; a tiny build then purges the start of its log.
+fn force_snapshots(cluster: &Cluster) -> Result {
+    let has_snapshot = |edge: &Edge| {
+        let files = std::fs::read_dir(cluster.node(*edge).data_dir().join("snapshots"));
+        files.is_ok_and(|files| files.flatten().any(|file| file.path().extension().is_none()))
+    };
+    for _ in 0..1_000 {
+        if cluster.present().iter().all(has_snapshot) {
+            return Ok(());
+        }
+        cluster.any()?.must(&["undrain"])?;
+    }
+    Err("no snapshot after 1,000 commits".into())
+}
+
+fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
+    for asked in [member, joiner] {
+        let row = member_row(cluster.node(asked), joiner)?;
+        let (received, total) = (&row["snapshot"]["received_bytes"], &row["snapshot"]["total_bytes"]);
+        ensure!(received.as_u64() > Some(0) && received.as_u64() < total.as_u64(), "{asked} shows {row}");
+        ensure!(row["vote"] == "learner" && row["replicating"] == false, "{asked} shows {row}");
+    }
+    let text = health_text(cluster.node(joiner), "catching-up")?;
+    ensure!(text.contains(" of 3.0 MB"), "health says: {text}");
+    ensure!(cluster.node(joiner).tell(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    Ok(())
+}
+
+/// The one frame takes longer than the append's base deadline and than the timeouts of both ends of the connection:
+/// probes and heartbeats take about 250 kbit/s of the link.
+fn slow_append(bed: &Bed) -> Result {
+    let cluster = Cluster::start(bed, Shape::unhurried(), &Gateway::default().toml())?;
+    let (leader, slow) = (cluster.leader()?, follower(&cluster)?);
+    cluster.throttle(slow, "600kbit", Duration::from_millis(200))?;
+    let begun = Instant::now();
+    // The command may report that one node lags; the revision is committed in any case.
+    let applied = cluster.node(leader).apply(&padded_gateway(REVISION_LEN));
+    let has_revision = |edge: Edge| {
+        let revision = &cluster.node(edge).json(&["status"])?["config_revision"];
+        ensure!(*revision == 2, "{edge} has revision {revision}; the apply ended with {applied:?}");
+        Ok(())
+    };
+    has_revision(leader)?;
+    let reported = eventually(PATIENCE / 3, || health_text(cluster.node(leader), "no-spare-node"));
+    eventually(PATIENCE, || has_revision(slow))?;
+    bed.note(format_args!("replicated after {:.1} s", begun.elapsed().as_secs_f64()));
+    reported?;
+    wait_spare(&cluster, 1)
+}

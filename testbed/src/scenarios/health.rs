@@ -1,0 +1,178 @@
+//! Conditions that refuse clients or precede an outage must show in health, and the gauges must be those of one node.
+
+use std::io::Write;
+use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rcgen::{CertificateParams, date_time_ymd};
+
+use super::Scenario;
+use crate::ensure;
+use crate::fixtures::cluster::Bridge;
+use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::net::charon::{Connection, Settings};
+use crate::net::world::cluster::Shape;
+use crate::net::world::flood::Flood;
+use crate::net::world::monitor::Monitor;
+use crate::net::world::pontoon::Pontoon;
+use crate::net::world::{Bed, SERVICE, World, eventually};
+use crate::support::ca::{Authority, Key};
+use crate::support::exec;
+use crate::support::outcome::{Context, Result};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "o4-certificates",
+        what: "the gateway certificate and a CA certificate near their expiry, expire, and are renewed",
+        run: certificates,
+    },
+    Scenario { name: "o4-pool", what: "a pool becomes nearly full, full, and free again", run: pool },
+    Scenario { name: "o4-gauges", what: "each node counts only the SAs of its own segments", run: gauges },
+    Scenario { name: "o4-half-open", what: "a flood of IKE_SA_INIT raises half-open-flood", run: half_open },
+    Scenario {
+        name: "o4-readiness",
+        what: "a full disk and a lost link fail /healthz, /readyz and `status --check` alike",
+        run: readiness,
+    },
+];
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn certificates(bed: &Bed) -> Result {
+    let root = Authority::root("test");
+    let own = root.issue("gateway", &["gw"], Key::P256);
+    let certified = Certified::new(bed.path("certificates"), &own, &root)?;
+    let gateway = Gateway { certified: Some(certified), ..Gateway::default() };
+    let alice = root.issue(ALICE, &[ALICE], Key::P256);
+    let connected = Connected::loaded(bed, &gateway, &Settings::default(), |it| it.certified(&alice, &root))?;
+    let Connected { client, node, world } = &connected;
+    let monitor = Monitor { node, machine: &world.gateway };
+    let install = |lifetime_s: u64| {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?;
+        let until = date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs() + lifetime_s);
+        let expire = |params: &mut CertificateParams| params.not_after = until;
+        let own = root.issue_with("gateway", &["gw"], Key::P256, expire);
+        Certified::new(bed.path("certificates"), &own, &root.below("staff", expire))?;
+        node.apply(&gateway.toml())
+    };
+
+    install(86_400)?;
+    for (code, subject) in [("certificate-expiring", "gateway"), ("ca-expiring", "staff")] {
+        let text = monitor.wait_raised(code, "warning")?;
+        ensure!(text.contains(subject), "{code} does not name the certificate: {text}");
+    }
+
+    // `apply` refuses a certificate that has already expired.
+    install(6)?;
+    monitor.wait_raised("certificate-expired", "critical")?;
+    monitor.wait_raised("ca-expired", "warning")?;
+    ensure!(client.initiate(ALICE).is_err(), "a client connected with expired certificates");
+    let (http, body) = monitor.get("/readyz")?;
+    ensure!(http == 200, "established tunnels still need the node, but /readyz answers {http}: {body}");
+
+    Certified::new(bed.path("certificates"), &own, &root)?;
+    node.apply(&gateway.toml())?;
+    for code in ["certificate-expired", "certificate-expiring", "ca-expired", "ca-expiring"] {
+        monitor.wait_cleared(code)?;
+    }
+    client.initiate(ALICE)?;
+    connected.ping()
+}
+
+fn pool(bed: &Bed) -> Result {
+    // Six, two and two addresses.
+    let pools = ["10.99.0.0/29", "10.99.1.0/30", "10.99.2.0/30"].map(String::from).to_vec();
+    let connected =
+        Connected::with(bed, &Gateway { pools, ..Gateway::default() }, &Settings::default(), |it| it)?;
+    let Connected { client, node, world } = &connected;
+    let monitor = Monitor { node, machine: &world.gateway };
+    let connect = |number: u32| {
+        let name = format!("user{number}");
+        client.load(&Connection::client(&name))?;
+        client.initiate(&name)
+    };
+
+    (2..=9).try_for_each(connect)?;
+    let text = monitor.wait_raised("pool-nearly-full", "warning")?;
+    ensure!(text.contains("9 of 10"), "{text}");
+    connect(10)?;
+    ensure!(connect(11).is_err(), "an eleventh client got one of ten addresses");
+    monitor.wait_raised("pool-full", "warning")?;
+
+    ["user9", "user10"].into_iter().try_for_each(|name| client.terminate(name))?;
+    monitor.wait_cleared("pool-full")?;
+    monitor.wait_cleared("pool-nearly-full")
+}
+
+fn gauges(bed: &Bed) -> Result {
+    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+    let only_the_owner_counts = |bridge: &Bridge| {
+        eventually(PATIENCE, || {
+            let owner = bridge.owner()?;
+            ensure!(bridge.cluster.present().contains(&owner), "{owner} is down");
+            for edge in bridge.cluster.present() {
+                for name in ["pontoon_ike_sas", "pontoon_child_sas"] {
+                    let value = bridge.cluster.node(edge).metric(name, "")?;
+                    ensure!(
+                        value == f64::from(edge == owner),
+                        "{name} is {value} on {edge}; the owner is {owner}"
+                    );
+                }
+            }
+            Ok(owner)
+        })
+    };
+    let owner = only_the_owner_counts(&bridge)?;
+    bridge.cluster.kill(owner)?;
+    let successor = only_the_owner_counts(&bridge)?;
+    let monitor =
+        Monitor { node: bridge.cluster.node(successor), machine: bridge.cluster.machine(successor) };
+    monitor.wait_raised("node-down", "warning").map(drop)
+}
+
+fn half_open(bed: &Bed) -> Result {
+    let world = World::new(bed)?;
+    // The suite that the flood proposes.
+    let gateway = Gateway { ike: vec!["aes128gcm16-prfsha256-x25519".to_owned()], ..Gateway::default() };
+    let node = Pontoon::start(&world, &gateway.toml())?;
+    // Fifteen requests per segment, where four suffice.
+    let flood = Flood { to: SERVICE, from: [203, 0], per_second: 500, lasting: Duration::from_secs(8) };
+    world.client.within(move || flood.run())??;
+    Monitor { node: &node, machine: &world.gateway }.wait_raised("half-open-flood", "warning").map(drop)
+}
+
+fn readiness(bed: &Bed) -> Result {
+    let world = World::new(bed)?;
+    let data = world.path("node").join("data");
+    std::fs::create_dir_all(&data).context(data.display())?;
+    exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "none"]).arg(&data))?;
+    let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
+    let monitor = Monitor { node: &node, machine: &world.gateway };
+    let readyz = |expected: u16| {
+        eventually(PATIENCE, || {
+            let (http, body) = monitor.get("/readyz")?;
+            ensure!(http == expected, "/readyz answers {http}, not {expected}: {body}");
+            Ok(())
+        })
+    };
+
+    // The far end, because taking the device itself down would also delete its IPv6 address.
+    world.server.ip("link set eth0 down")?;
+    monitor.wait_raised("cut-off", "critical")?;
+    readyz(503)?;
+    world.server.ip("link set eth0 up")?;
+    readyz(200)?;
+
+    // Half a MiB stays free, so that the node keeps running.
+    let filler = data.join("filler");
+    let stats = rustix::fs::statvfs(&data).context("statvfs")?;
+    let bytes = (stats.f_bavail * stats.f_frsize) as usize - (512 << 10);
+    std::fs::File::create(&filler)?.write_all(&vec![0; bytes])?;
+    monitor.wait_raised("disk-full", "critical")?;
+    readyz(503)?;
+    std::fs::remove_file(&filler)?;
+    monitor.wait_cleared("disk-full")?;
+    readyz(200)?;
+    node.stop()?;
+    exec::run(Command::new("umount").arg(&data)).map(drop)
+}

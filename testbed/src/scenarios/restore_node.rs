@@ -1,0 +1,208 @@
+//! The Raft side of a restore: a node with an older log is detected, does not vote on it, and catches up by itself.
+
+use std::time::Duration;
+
+use super::Scenario;
+use crate::ensure;
+use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::single_node::Gateway;
+use crate::net::world::capture::Extent;
+use crate::net::world::cluster::restore::Backup;
+use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::pontoon::{Build, released_program};
+use crate::net::world::{Bed, eventually};
+use crate::support::outcome::{Context, Result};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "r3-one-restored",
+        what: "one node of three gets an older data_dir: it catches up, and the next failure costs no SA",
+        run: one_restored,
+    },
+    Scenario {
+        name: "r3-no-vote",
+        what: "a restored node does not elect a lagging one; the third returns and nothing is lost",
+        run: no_vote,
+    },
+    Scenario {
+        name: "r3-diverged",
+        what: "two nodes are restored behind a partition; the third discards its log when it returns",
+        run: diverged,
+    },
+    Scenario {
+        name: "r3-beside-release",
+        what: "a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity",
+        run: beside_release,
+    },
+];
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn one_restored(bed: &Bed) -> Result {
+    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+    let proof = Proof::begin(&bridge, Extent::Heads)?;
+    for reboots in [false, true] {
+        let leader = bridge.cluster.leader()?;
+        let [restored, _] = others(&bridge.cluster, leader)?;
+        let backup = back_up(&mut bridge.cluster, restored)?;
+        eventually(PATIENCE, || bridge.ping())?;
+        bridge.cluster.kill(restored)?;
+        put_back(&mut bridge.cluster, &backup, reboots)?;
+        bridge.cluster.wait_ready()?;
+        bridge.cluster.wait_settled()?;
+
+        bridge.cluster.kill(leader)?;
+        bridge.cluster.wait_settled()?;
+        eventually(PATIENCE, || bridge.ping())?;
+        start(&mut bridge.cluster, leader)?;
+    }
+    require_no_discontinuity(&bridge.cluster)?;
+    proof.end(bed, &bridge, Allowed::default()).map(drop)
+}
+
+fn no_vote(bed: &Bed) -> Result {
+    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+    let complete = bridge.cluster.leader()?;
+    let [restored, lagging] = others(&bridge.cluster, complete)?;
+    let backup = back_up(&mut bridge.cluster, restored)?;
+    bridge.cluster.kill(lagging)?;
+    bridge.cluster.wait_settled()?;
+    let revision = change_configuration(&bridge.cluster, complete)?;
+    bridge.cluster.kill(complete)?;
+    bridge.cluster.kill(restored)?;
+
+    put_back(&mut bridge.cluster, &backup, false)?;
+    bridge.cluster.restart(lagging)?;
+    eventually(PATIENCE, || {
+        let log = bridge.cluster.node(lagging).log();
+        ensure!(log.contains("waiting for the voters"), "{lagging} has not noticed the missing entries");
+        require_health(&bridge.cluster, restored, "log-unverified")
+    })?;
+    for edge in [restored, lagging] {
+        let told = bridge.cluster.node(edge).tell(&["status", "--check"])?;
+        ensure!(told.code != Some(0), "`status --check` on {edge} reports no problem");
+    }
+
+    start(&mut bridge.cluster, complete)?;
+    require_revision(&bridge.cluster, revision)?;
+    require_no_discontinuity(&bridge.cluster)?;
+    eventually(PATIENCE, || bridge.ping())
+}
+
+fn diverged(bed: &Bed) -> Result {
+    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+    let survivor = bridge.cluster.leader()?;
+    let restored = others(&bridge.cluster, survivor)?;
+    let backups = [back_up(&mut bridge.cluster, restored[0])?, back_up(&mut bridge.cluster, restored[1])?];
+    let lost_revision = change_configuration(&bridge.cluster, survivor)?;
+    eventually(PATIENCE, || bridge.ping())?;
+
+    bridge.cluster.partition(&[survivor])?;
+    restored.iter().try_for_each(|edge| bridge.cluster.kill(*edge))?;
+    backups.iter().try_for_each(|backup| put_back(&mut bridge.cluster, backup, true))?;
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_settled()?;
+    eventually(PATIENCE, || bridge.ping())?;
+
+    bridge.cluster.heal()?;
+    eventually(PATIENCE, || {
+        let log = bridge.cluster.node(survivor).log();
+        ensure!(log.contains("discarded a log"), "{survivor} still has the lost history");
+        Ok(())
+    })?;
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_balanced()?;
+    require_revision(&bridge.cluster, lost_revision - 1)?;
+    bridge.cluster.kill(restored[0])?;
+    bridge.cluster.wait_settled()?;
+    eventually(PATIENCE, || bridge.ping())
+}
+
+fn beside_release(bed: &Bed) -> Result {
+    released_program()?;
+    let mut bridge = Bridge::connected(bed, Shape { build: Build::Released, ..Shape::unhurried() })?;
+    let proof = Proof::begin(&bridge, Extent::Heads)?;
+    let edges: Vec<Edge> = bridge.cluster.edges().collect();
+    for &edge in &edges {
+        // The others elect a leader and take over, in each mix of the two programs.
+        bridge.cluster.kill(edge)?;
+        bridge.cluster.wait_settled()?;
+        eventually(PATIENCE, || bridge.ping())?;
+        bridge.cluster.install(edge, Build::Current);
+        start(&mut bridge.cluster, edge)?;
+    }
+    require_no_discontinuity(&bridge.cluster)?;
+    proof.end(bed, &bridge, Allowed::default())?;
+
+    edges.iter().try_for_each(|edge| bridge.cluster.kill(*edge))?;
+    edges.iter().try_for_each(|edge| bridge.cluster.reboot(*edge))?;
+    edges.iter().try_for_each(|edge| bridge.cluster.restart(*edge))?;
+    bridge.cluster.wait_ready()?;
+    eventually(PATIENCE, || bridge.ping())?;
+    bridge.cluster.stop(edges[0])?;
+    bridge.cluster.install(edges[0], Build::Released);
+    start(&mut bridge.cluster, edges[0])?;
+    let digests = bridge.cluster.digests()?;
+    ensure!(digests.iter().all(|(.., digest)| *digest == digests[0].2), "the states differ: {digests:?}");
+    eventually(PATIENCE, || bridge.ping())
+}
+
+fn others(cluster: &Cluster, edge: Edge) -> Result<[Edge; 2]> {
+    let others: Vec<Edge> = cluster.edges().filter(|other| *other != edge).collect();
+    others.try_into().ok().context("three nodes")
+}
+
+/// Stops a node, copies its `data_dir`, and starts it again, which makes the copy outdated.
+fn back_up(cluster: &mut Cluster, edge: Edge) -> Result<Backup> {
+    cluster.kill(edge)?;
+    let backup = cluster.back_up(edge, "old")?;
+    start(cluster, edge).map(|()| backup)
+}
+
+fn put_back(cluster: &mut Cluster, backup: &Backup, reboots: bool) -> Result {
+    cluster.restore(backup)?;
+    if reboots {
+        cluster.reboot(backup.edge)?;
+    }
+    cluster.restart(backup.edge)
+}
+
+fn start(cluster: &mut Cluster, edge: Edge) -> Result {
+    cluster.restart(edge)?;
+    cluster.wait_ready()?;
+    cluster.wait_balanced()?;
+    cluster.wait_settled()
+}
+
+/// Applies a new revision through `edge`, and returns its number.
+fn change_configuration(cluster: &Cluster, edge: Edge) -> Result<u64> {
+    let changed = format!("{}\n[pools.spare]\naddresses = \"10.98.0.0/24\"\n", Gateway::default().toml());
+    cluster.node(edge).apply(&changed)?;
+    revision(cluster, edge)
+}
+
+fn revision(cluster: &Cluster, edge: Edge) -> Result<u64> {
+    cluster.node(edge).json(&["status"])?["config_revision"].as_u64().context("no revision")
+}
+
+fn require_revision(cluster: &Cluster, wanted: u64) -> Result {
+    for edge in cluster.edges() {
+        let found = revision(cluster, edge)?;
+        ensure!(found == wanted, "{edge} has revision {found}, not {wanted}");
+    }
+    Ok(())
+}
+
+fn require_health(cluster: &Cluster, edge: Edge, code: &str) -> Result {
+    let status = cluster.node(edge).json(&["status"])?;
+    let raised = status["health"].as_array().context("no health")?;
+    ensure!(raised.iter().any(|health| health["code"] == code), "{edge} does not raise {code}: {raised:?}");
+    Ok(())
+}
+
+fn require_no_discontinuity(cluster: &Cluster) -> Result {
+    for (edge, log) in cluster.logs() {
+        ensure!(!log.contains("discontinuity"), "{edge} has had a discontinuity");
+    }
+    Ok(())
+}

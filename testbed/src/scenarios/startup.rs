@@ -1,0 +1,116 @@
+//! Starts that wait or fail: a node without a majority, and a joining node whose actors cannot start.
+
+use std::os::unix::net::UnixDatagram;
+use std::time::{Duration, Instant};
+
+use super::Scenario;
+use super::spare_voters::{health_text, member_row, three, wait_spare};
+use crate::ensure;
+use crate::fixtures::cluster::Bridge;
+use crate::fixtures::single_node::{ALICE, Gateway, server};
+use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::pontoon::Pontoon;
+use crate::net::world::{Bed, eventually};
+use crate::support::outcome::{Context, Result};
+
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "u1-cold-start",
+        what: "after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped",
+        run: cold_start,
+    },
+    Scenario {
+        name: "u1-half-started",
+        what: "a joining node whose actors cannot start exits and gets no vote",
+        run: half_started,
+    },
+];
+
+const PATIENCE: Duration = Duration::from_secs(40);
+/// Longer than a minute, the longest timeout on the way to a started node.
+const ALONE_FOR: Duration = Duration::from_secs(65);
+
+fn cold_start(bed: &Bed) -> Result {
+    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+    let before = bridge.client.only(ALICE)?;
+    let cluster = &mut bridge.cluster;
+    let [alone, second, third] = three(cluster)?;
+    [alone, second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
+
+    cluster.restart(alone)?;
+    eventually(PATIENCE, || health_text(cluster.node(alone), "no-quorum"))?;
+    cluster.stop(alone).context("a stop while it waits")?;
+
+    let path = cluster.path("notify");
+    let manager = UnixDatagram::bind(&path).context("a socket for notifications")?;
+    manager.set_read_timeout(Some(PATIENCE))?;
+    let path = path.to_string_lossy().into_owned();
+    cluster.supervise(alone, vec![("NOTIFY_SOCKET", path), ("WATCHDOG_USEC", "5000000".into())]);
+    cluster.restart(alone)?;
+    let (begun, mut ready) = (Instant::now(), false);
+    // systemd needs READY=1 to end its start timeout, and then WATCHDOG=1 again and again.
+    while begun.elapsed() < ALONE_FOR {
+        let mut message = [0; 256];
+        let received = manager.recv(&mut message);
+        if let Some(ended) = cluster.node(alone).ended() {
+            return Err(format!("{alone}: {ended}").into());
+        }
+        let message = &message[..received.context("no notification for the service manager")?];
+        ensure!(message != b"STOPPING=1", "{alone} stops after {:?}", begun.elapsed());
+        ready |= message == b"READY=1";
+    }
+    ensure!(ready, "{alone} did not send READY=1");
+    ensure!(cluster.ping(server(false), 1).is_err(), "{alone} forwards without a majority");
+    reports_waiting(cluster.node(alone))?;
+
+    cluster.restart(second)?;
+    cluster.restart(third)?;
+    cluster.wait_ready()?;
+    wait_spare(cluster, 1)?;
+    bridge.ping()?;
+    ensure!(bridge.client.only(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
+    Ok(())
+}
+
+fn reports_waiting(node: &Pontoon) -> Result {
+    health_text(node, "no-quorum")?;
+    let starting = health_text(node, "starting")?;
+    ensure!(starting.contains("waiting for a majority"), "health says: {starting}");
+    ensure!(node.tell(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    let ready = node.tell(&["wait", "--for", "ready", "--timeout", "1s"])?;
+    ensure!(ready.code == Some(7), "`wait --for ready` ends with {:?}", ready.code);
+    node.must(&["members"]).map(drop)
+}
+
+/// The start reads the node's credentials once more after the catch-up. The leader cannot reach the node until that file
+/// is gone.
+fn half_started(bed: &Bed) -> Result {
+    let shape = Shape { members: Some(2), ..Shape::unhurried() };
+    let mut cluster = Cluster::start(bed, shape, &Gateway::default().toml())?;
+    let [first, _, joiner] = three(&cluster)?;
+    cluster.fabric.rule(&format!("ip daddr {} tcp dport 7400 drop", joiner.link()))?;
+    let token = cluster.node(first).must(&["token", "create"])?;
+    let mut join = cluster.node(joiner).begin(&["join", &first.advertised(), "--token", token.trim()])?;
+    // It lists segments once Raft runs.
+    eventually(PATIENCE, || cluster.node(joiner).must(&["segments"]))?;
+    ensure!(cluster.node(joiner).tell(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    let (credentials, aside) =
+        (cluster.node(joiner).data_dir().join("credentials"), cluster.path("credentials"));
+    std::fs::rename(&credentials, &aside).context(credentials.display())?;
+    cluster.fabric.heal()?;
+
+    ensure!(!join.wait_end(PATIENCE)?.success(), "the join succeeded: {}", join.log());
+    let ended = cluster.wait_end(joiner);
+    let vote = vote_of(&cluster, first, joiner)?;
+    ensure!(vote == "learner", "{joiner} is a {vote} without its actors");
+    ended?;
+
+    std::fs::rename(&aside, &credentials).context(credentials.display())?;
+    cluster.restart(joiner)?;
+    wait_spare(&cluster, 1)?;
+    cluster.wait_balanced()
+}
+
+fn vote_of(cluster: &Cluster, asked: Edge, edge: Edge) -> Result<String> {
+    Ok(member_row(cluster.node(asked), edge)?["vote"].as_str().context("no vote")?.to_owned())
+}

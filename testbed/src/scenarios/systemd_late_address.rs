@@ -1,0 +1,55 @@
+//! The shipped unit under systemd, on a machine whose cluster address comes up after the service has started.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use super::Scenario;
+use super::systemd_service::boot;
+use crate::ensure;
+use crate::fixtures::single_node::ALICE;
+use crate::net::charon::{Charon, Connection, Settings};
+use crate::net::world::{Bed, INNER_DEVICE, SERVER, World, eventually};
+use crate::support::outcome::{Context, Result};
+
+pub(super) const LIST: &[Scenario] = &[Scenario {
+    name: "o2-late-address",
+    what: "systemd retries until the node's address is up, and keeps the runtime directory over a stop",
+    run: late_address,
+}];
+
+const LATE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 3);
+
+/// More than systemd's default start limit of five.
+const FAILED_STARTS: u32 = 6;
+
+fn late_address(bed: &Bed) -> Result {
+    let world = World::new(bed)?;
+    let systemd = boot(&world, LATE)?;
+    systemd.run(&["systemctl", "start", "--no-block", "pontoon"])?;
+    eventually(Duration::from_secs(40), || {
+        let restarts: u32 = systemd.property("NRestarts")?.parse().context("NRestarts")?;
+        let state = systemd.property("ActiveState")?;
+        ensure!(restarts >= FAILED_STARTS, "the unit is {state} after {restarts} restarts");
+        Ok(())
+    })?;
+    ensure!(systemd.run(&["pontoon", "status", "--check"]).is_err(), "a node that is down passes the check");
+
+    world.gateway.address(INNER_DEVICE, &format!("{LATE}/24"))?;
+    systemd.wait_for("ActiveState", "active")?;
+    systemd.run(&["pontoon", "init", "--name", "test"])?;
+    systemd.run(&["pontoon", "config", "apply", "/etc/pontoon/gateway.toml"])?;
+    systemd.run(&["pontoon", "wait", "--for", "ready", "--timeout", "30s"])?;
+    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    client.load(&Connection::client(ALICE))?;
+    client.initiate(ALICE)?;
+    world.ping(SERVER.into(), 3)?;
+
+    systemd.run(&["touch", "/run/pontoon/kept"])?;
+    for verb in ["restart", "stop"] {
+        systemd.run(&["systemctl", verb, "pontoon"])?;
+        systemd
+            .run(&["test", "-e", "/run/pontoon/kept"])
+            .context(format!("the runtime directory after {verb}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! The developer commands behind the cargo aliases.
+
+pub mod compose;
+pub mod fuzz;
+pub mod lanes;
+pub mod mutants;
+pub mod spec;
+pub mod verify;
