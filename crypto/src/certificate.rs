@@ -1,14 +1,14 @@
-//! X.509 certificates (RFC 5280): what one says, and whether a path leads from it to an authority that is trusted.
+//! X.509 certificates (RFC 5280): parsing, and path validation against trusted CAs.
 //!
 //! ```text
-//!   Certificate   one certificate, read once: subject, alternative names, key, validity
-//!   Credential    a chain of them with the private key of the first: who we are
-//!   Authorities   whom we trust: verify(chain)
-//!   Revocations   the lists of those whom they have ceased to vouch for
+//!   Certificate   one parsed certificate: subject, alternative names, key, validity
+//!   Credential    the local certificate chain and its private key
+//!   TrustStore    the trusted CAs: verify(chain)
+//!   Revocations   the CRLs of those CAs
 //! ```
 //!
-//! Path building, name constraints and basic constraints are `webpki`'s. It refuses what it does not check: a path
-//! whose authority constrains directory names or mail addresses is no path.
+//! `webpki` builds paths and checks name constraints and basic constraints. It rejects what it cannot check: a path is
+//! invalid if one of its CAs constrains directory names or email addresses.
 
 mod name;
 mod revocation;
@@ -23,13 +23,13 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub use name::{name_text, same_name};
-pub use revocation::{BadList, IssuerId, RevocationList, Revocations};
-pub use trust::{Authorities, CertificationPath, Distrust, Link, Strictness};
+pub use revocation::{CrlError, IssuerId, RevocationList, Revocations};
+pub use trust::{CertificationPath, ChainError, PathLink, RevocationPolicy, TrustStore};
 
 use crate::hash::sha1;
-use crate::signature::{BadKey, SigningKey, VerifyingKey};
+use crate::signature::{PrivateKeyError, SigningKey, VerifyingKey};
 
-/// What is read once from a certificate's octets.
+/// A parsed certificate.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     der: Vec<u8>,
@@ -41,38 +41,38 @@ pub struct Certificate {
     pub names: Vec<AlternativeName>,
     /// SubjectKeyIdentifier.
     pub key_id: Option<Vec<u8>>,
-    /// `None`: of a kind that we do not sign with. An authority may have one.
+    /// `None` if the key type is not supported for authentication, which is allowed for a CA.
     pub key: Option<VerifyingKey>,
     /// DER of `SubjectPublicKeyInfo`.
     pub spki: Vec<u8>,
-    pub is_authority: bool,
-    /// Whether its key may prove its holder (RFC 4945, 5.1.3.2).
-    signs: bool,
-    /// Whether it limits the mail addresses of those below it.
-    constrains_mail: bool,
-    /// Whether its key may sign revocation lists.
-    signs_lists: bool,
-    /// Where it says that it would be listed if it was revoked.
-    list_addresses: Option<Vec<String>>,
-    /// Seconds since 1970, both included.
+    pub is_ca: bool,
+    /// Whether the key usage permits authentication (RFC 4945, 5.1.3.2).
+    can_sign: bool,
+    /// Whether it has name constraints on email addresses.
+    constrains_email: bool,
+    /// Whether the key usage permits signing CRLs.
+    can_sign_crls: bool,
+    /// The URIs of its CRL distribution points.
+    crl_urls: Option<Vec<String>>,
+    /// `notBefore` and `notAfter` in Unix seconds, both inclusive.
     pub valid: (i64, i64),
 }
 
-/// A name that the issuer vouches for beside the subject (RFC 5280, 4.2.1.6).
+/// A subject alternative name (RFC 5280, 4.2.1.6).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AlternativeName {
     Dns(String),
     Email(String),
     /// Four or sixteen octets.
     Ip(Vec<u8>),
-    /// A user of Active Directory, `anna@corp.example.org`.
+    /// An Active Directory user principal name (UPN), such as `anna@corp.example.org`.
     Principal(String),
 }
 
-/// What Active Directory calls the name of a user among the names of other kinds.
-const PRINCIPAL: Oid<'static> = oid!(1.3.6.1.4.1.311.20.2.3);
+/// The `otherName` type of a user principal name.
+const UPN_OID: Oid<'static> = oid!(1.3.6.1.4.1.311.20.2.3);
 
-/// Octets that are no certificate.
+/// The input is not a valid certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -83,8 +83,8 @@ impl Certificate {
             return Err(Malformed);
         }
         let (mut names, mut key_id) = (Vec::new(), None);
-        let (mut signs_lists, mut list_addresses) = (true, None);
-        let (mut signs, mut constrains_mail) = (true, false);
+        let (mut can_sign_crls, mut crl_urls) = (true, None);
+        let (mut can_sign, mut constrains_email) = (true, false);
         for extension in certificate.extensions() {
             match extension.parsed_extension() {
                 ParsedExtension::SubjectAlternativeName(alternative) => {
@@ -92,17 +92,17 @@ impl Certificate {
                 }
                 ParsedExtension::SubjectKeyIdentifier(id) => key_id = Some(id.0.to_vec()),
                 ParsedExtension::KeyUsage(usage) => {
-                    signs = usage.digital_signature() || usage.non_repudiation();
-                    signs_lists = usage.crl_sign();
+                    can_sign = usage.digital_signature() || usage.non_repudiation();
+                    can_sign_crls = usage.crl_sign();
                 }
                 ParsedExtension::NameConstraints(limits) => {
                     let mut subtrees =
                         limits.permitted_subtrees.iter().chain(&limits.excluded_subtrees).flatten();
-                    constrains_mail = subtrees.any(|it| matches!(it.base, GeneralName::RFC822Name(_)));
+                    constrains_email = subtrees.any(|it| matches!(it.base, GeneralName::RFC822Name(_)));
                 }
                 ParsedExtension::CRLDistributionPoints(points) => {
                     let points = points.iter().filter_map(|point| point.distribution_point.as_ref());
-                    list_addresses = Some(points.flat_map(revocation::addresses).collect());
+                    crl_urls = Some(points.flat_map(revocation::addresses).collect());
                 }
                 _ => {}
             }
@@ -117,17 +117,17 @@ impl Certificate {
             key_id,
             key: VerifyingKey::from_spki(spki),
             spki: spki.to_vec(),
-            is_authority: certificate.is_ca(),
-            signs,
-            constrains_mail,
-            signs_lists,
-            list_addresses,
+            is_ca: certificate.is_ca(),
+            can_sign,
+            constrains_email,
+            can_sign_crls,
+            crl_urls,
             valid: (validity.not_before.timestamp(), validity.not_after.timestamp()),
             der: der.to_vec(),
         })
     }
 
-    /// All certificates of a PEM text, in its order. An error when there is none, or one that cannot be read.
+    /// Parses all certificates in a PEM file, in order. Fails if there is none or one is malformed.
     pub fn from_pem(pem: &[u8]) -> Result<Vec<Certificate>, Malformed> {
         let read = |der: Result<CertificateDer<'_>, _>| Certificate::from_der(&der.map_err(|_| Malformed)?);
         let certificates: Vec<Certificate> =
@@ -139,7 +139,7 @@ impl Certificate {
         &self.der
     }
 
-    /// True for one that vouches for itself: a root.
+    /// Returns whether subject and issuer are equal, as in a root certificate.
     pub fn is_self_issued(&self) -> bool {
         self.subject == self.issuer
     }
@@ -150,7 +150,7 @@ fn alternative_name(name: &GeneralName<'_>) -> Option<AlternativeName> {
         GeneralName::DNSName(name) => Some(AlternativeName::Dns((*name).to_owned())),
         GeneralName::RFC822Name(name) => Some(AlternativeName::Email((*name).to_owned())),
         GeneralName::IPAddress(octets) => Some(AlternativeName::Ip(octets.to_vec())),
-        GeneralName::OtherName(kind, value) if *kind == PRINCIPAL => {
+        GeneralName::OtherName(kind, value) if *kind == UPN_OID => {
             // [0] EXPLICIT UTF8String
             let (_, explicit) = Any::from_der(value).ok()?;
             let (_, text) = Any::from_der(explicit.data).ok()?;
@@ -160,41 +160,42 @@ fn alternative_name(name: &GeneralName<'_>) -> Option<AlternativeName> {
     }
 }
 
-/// Who we are: our certificate with those between it and a root, and its private key.
+/// The local certificate, its intermediates and its private key.
 #[derive(Debug)]
 pub struct Credential {
-    /// Ours first; without the root.
+    /// The end-entity certificate first; without the root.
     pub chain: Vec<Certificate>,
     pub key: SigningKey,
-    /// SHA-1 of the keys of the authorities above it, by which peers say whom they trust: the root's too, where it was given.
-    pub above: Vec<[u8; 20]>,
+    /// SHA-1 hashes of the issuing CAs' public keys, as peers send them in CERTREQ. Includes the root if it was
+    /// supplied.
+    pub ca_key_hashes: Vec<[u8; 20]>,
 }
 
-/// Why two files are no credential.
+/// An error from loading a certificate chain and its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BadCredential {
+pub enum CredentialError {
     Certificate,
-    Key(BadKey),
-    /// The certificate is of another key.
+    Key(PrivateKeyError),
+    /// The certificate does not match the private key.
     Mismatch,
 }
 
 impl Credential {
-    /// From two PEM texts. The first certificate must belong to the key; roots among the others are left out, for whoever
-    /// needs one has it.
-    pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Credential, BadCredential> {
-        let chain = Certificate::from_pem(certificates).map_err(|_| BadCredential::Certificate)?;
-        let key = SigningKey::from_pem(key).map_err(BadCredential::Key)?;
+    /// Loads a PEM chain and a PEM key. The first certificate must match the key. Roots among the others are dropped,
+    /// because a peer that trusts a root already has it.
+    pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Credential, CredentialError> {
+        let chain = Certificate::from_pem(certificates).map_err(|_| CredentialError::Certificate)?;
+        let key = SigningKey::from_pem(key).map_err(CredentialError::Key)?;
         if !chain[0].key.as_ref().is_some_and(|public| key.belongs_to(public)) {
-            return Err(BadCredential::Mismatch);
+            return Err(CredentialError::Mismatch);
         }
-        let above = chain[1..].iter().map(|authority| sha1(&[&authority.spki])).collect();
+        let ca_key_hashes = chain[1..].iter().map(|ca| sha1(&[&ca.spki])).collect();
         let mut at = 0..;
         let chain = chain.into_iter().filter(|it| at.next() == Some(0) || !it.is_self_issued()).collect();
-        Ok(Credential { chain, key, above })
+        Ok(Credential { chain, key, ca_key_hashes })
     }
 
-    /// Our own certificate.
+    /// Returns the end-entity certificate.
     pub fn certificate(&self) -> &Certificate {
         &self.chain[0]
     }

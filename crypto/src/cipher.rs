@@ -1,4 +1,4 @@
-//! Protection of ESP packets and of IKE's encrypted payloads: confidentiality and integrity as one thing.
+//! Combined confidentiality and integrity protection for ESP packets and IKE Encrypted payloads.
 //!
 //! ```text
 //!   message =  header | IV | plaintext, padded | ICV          in place, one buffer
@@ -7,7 +7,7 @@
 //!   CBC     HMAC  header | IV | ciphertext, and with ESN: | high     (RFC 3602, 4868; encrypt, then MAC)
 //! ```
 //!
-//! `Protection` names a legal pair of cipher and integrity; `SealKey` and `OpenKey` are it with keys, one per
+//! `Protection` is a valid combination of cipher and integrity algorithm; `SealKey` and `OpenKey` add the keys of one
 //! direction. RFC 4303 (ESP), RFC 7296 3.14 (SK), RFC 4106 and 5282 (AES-GCM), RFC 7634 (ChaCha20-Poly1305).
 
 mod fast;
@@ -40,11 +40,11 @@ pub enum Integ {
     HmacSha256_128,
     HmacSha384_192,
     HmacSha512_256,
-    /// For clients that know nothing better.
+    /// For legacy clients.
     HmacSha1_96,
 }
 
-/// A cipher with the integrity algorithm that it needs: none for an AEAD, one for CBC. Nothing else can be made.
+/// A cipher with its integrity algorithm: none for an AEAD, one for CBC. Other combinations cannot be constructed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Protection {
     cipher: Cipher,
@@ -67,7 +67,7 @@ impl Cipher {
         }
     }
 
-    /// Of the bare key, without salt, in octets.
+    /// Returns the key length in bytes, without salt.
     fn key_len(self) -> usize {
         match self {
             Cipher::AesGcm128 | Cipher::AesCbc128 => 16,
@@ -80,7 +80,7 @@ impl Integ {
     pub const ALL: [Integ; 4] =
         [Integ::HmacSha256_128, Integ::HmacSha384_192, Integ::HmacSha512_256, Integ::HmacSha1_96];
 
-    /// In octets: the output length of the hash (RFC 4868, 2.1.1; RFC 2404, 3).
+    /// Returns the key length in bytes, which is the hash output length (RFC 4868, 2.1.1; RFC 2404, 3).
     pub fn key_len(self) -> usize {
         match self {
             Integ::HmacSha256_128 => 32,
@@ -90,7 +90,7 @@ impl Integ {
         }
     }
 
-    /// In octets.
+    /// Returns the ICV length in octets.
     pub fn icv_len(self) -> usize {
         match self {
             Integ::HmacSha256_128 => 16,
@@ -101,7 +101,7 @@ impl Integ {
     }
 }
 
-/// Of the AEADs here: AES-GCM and ChaCha20-Poly1305 take four octets of key material as salt.
+/// AES-GCM and ChaCha20-Poly1305 take four bytes of key material as salt.
 const SALT_LEN: usize = 4;
 const AEAD_IV_LEN: usize = 8;
 const AEAD_ICV_LEN: usize = 16;
@@ -113,7 +113,7 @@ impl Protection {
         (cipher.is_aead() == integ.is_none()).then_some(Protection { cipher, integ })
     }
 
-    /// Every protection that there is.
+    /// Returns every valid combination.
     pub fn all() -> impl Iterator<Item = Protection> {
         Cipher::ALL.into_iter().flat_map(|cipher| {
             std::iter::once(None)
@@ -134,29 +134,29 @@ impl Protection {
         self.cipher.is_aead()
     }
 
-    /// Octets of key material for encryption, with the salt of an AEAD behind the key (RFC 4106, 8.1).
+    /// Returns the bytes of encryption key material: the key, followed by the salt for an AEAD (RFC 4106, 8.1).
     //= IK-31
     pub fn encr_key_len(self) -> usize {
         self.cipher.key_len() + if self.is_aead() { SALT_LEN } else { 0 }
     }
 
-    /// Octets of key material for integrity; 0 for an AEAD.
+    /// Returns the bytes of integrity key material; 0 for an AEAD.
     pub fn integ_key_len(self) -> usize {
         self.integ.map_or(0, Integ::key_len)
     }
 
-    /// In octets, as transmitted.
+    /// Returns the IV length on the wire, in octets.
     pub fn iv_len(self) -> usize {
         if self.is_aead() { AEAD_IV_LEN } else { AES_BLOCK_LEN }
     }
 
-    /// In octets, as transmitted.
+    /// Returns the ICV length on the wire, in octets.
     //= ES-3
     pub fn icv_len(self) -> usize {
         self.integ.map_or(AEAD_ICV_LEN, Integ::icv_len)
     }
 
-    /// What the length of an ESP plaintext with its trailer must be a multiple of (RFC 4303, 2.4).
+    /// Returns the alignment required of an ESP plaintext including its trailer (RFC 4303, 2.4).
     //= ES-2
     pub fn align(self) -> usize {
         if self.is_aead() { 4 } else { AES_BLOCK_LEN }
@@ -164,7 +164,7 @@ impl Protection {
 }
 
 impl fmt::Display for Protection {
-    /// In the words of swanctl.conf: `aes256gcm16`, `aes128-sha256`.
+    /// Uses swanctl.conf syntax: `aes256gcm16`, `aes128-sha256`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.cipher {
             Cipher::AesGcm128 => "aes128gcm16",

@@ -1,16 +1,16 @@
-//! Key exchange of IKEv2: Curve25519 (RFC 8031), ECP-256/384 (RFC 5903), MODP-2048/3072/4096 (RFC 3526), ML-KEM (FIPS 203),
-//! and for clients that know nothing better MODP-1024 (RFC 2409).
+//! IKEv2 key exchange methods: Curve25519 (RFC 8031), ECP-256/384 (RFC 5903), MODP-2048/3072/4096 (RFC 3526), ML-KEM
+//! (FIPS 203), and MODP-1024 (RFC 2409) for legacy clients.
 //!
 //! ```text
-//!   who begins:   PrivateKey::generate ── public ──> Group::respond ── answer ──> PrivateKey::agree
+//!   initiator:   PrivateKey::generate ── public ──> Group::respond ── response ──> PrivateKey::agree
 //! ```
 //!
-//! Values are what the KE payload carries: MODP left-padded to the length of the prime, ECP as x | y without the
-//! 04 in front, Curve25519 as the 32 octets of RFC 7748. The shared secret is what goes into SKEYSEED: MODP
-//! left-padded, ECP x only. Public values are checked as RFC 6989 and RFC 8031 want it.
+//! Public values use the KE payload encoding: MODP left-padded to the length of the prime, ECP as x | y without the
+//! leading 04, Curve25519 as the 32 octets of RFC 7748. The shared secret is the input to SKEYSEED: MODP left-padded,
+//! ECP x only. Public values are validated as RFC 6989 and RFC 8031 require.
 //!
-//! A private key can be exported: ours of an unanswered rekey is part of the replicated record, so that any node
-//! can process the answer.
+//! A private key can be exported. The key of an outstanding rekey request is part of the replicated record, so that any
+//! node can process the response.
 
 mod ecp;
 mod mlkem;
@@ -31,7 +31,7 @@ use ecp::EcpKey;
 /// A key exchange method.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Group {
-    /// Within reach of who can spend a lot, once for everybody (RFC 8247, 2.4).
+    /// Breakable by a well-funded attacker with one precomputation for all users (RFC 8247, 2.4).
     Modp1024,
     Modp2048,
     Modp3072,
@@ -58,7 +58,7 @@ impl Group {
         Group::MlKem1024,
     ];
 
-    /// Octets of the public value in the KE payload of who begins.
+    /// Returns the length of the initiator's public value in the KE payload, in octets.
     pub fn public_len(self) -> usize {
         match self {
             Group::Modp1024 => 128,
@@ -74,8 +74,8 @@ impl Group {
         }
     }
 
-    /// Octets of the one that answers: only ML-KEM has two kinds.
-    pub fn answer_len(self) -> usize {
+    /// Returns the length of the responder's public value. It differs from `public_len` only for ML-KEM.
+    pub fn response_len(self) -> usize {
         match self {
             Group::MlKem512 => 768,
             Group::MlKem768 => 1_088,
@@ -84,8 +84,8 @@ impl Group {
         }
     }
 
-    /// The whole part of who answers: the public value that goes back to the holder of `peer`, and the secret shared with
-    /// it, as it goes into SKEYSEED.
+    /// Performs the responder's side of the exchange with the initiator's value `peer`. Returns the responder's public
+    /// value and the shared secret for SKEYSEED.
     //= IK-26
     pub fn respond(self, peer: &[u8], rng: &mut dyn Rng) -> Result<(Vec<u8>, Secret), InvalidPublicValue> {
         if let Group::MlKem512 | Group::MlKem768 | Group::MlKem1024 = self {
@@ -96,8 +96,8 @@ impl Group {
         Ok((private.public, shared))
     }
 
-    /// Octets of an exported private key. MODP exponents have twice the strength that RFC 3526 (section 8)
-    /// estimates for their group at most.
+    /// Returns the length of an exported private key, in bytes. MODP exponents are at least twice as long as the
+    /// highest strength estimate of RFC 3526 (section 8) for their group.
     pub fn private_len(self) -> usize {
         match self {
             Group::Modp1024 => 32,
@@ -111,7 +111,7 @@ impl Group {
     }
 }
 
-/// The private key of who begins, with its public value.
+/// The initiator's private key and public value.
 pub struct PrivateKey {
     group: Group,
     key: Key,
@@ -127,11 +127,11 @@ enum Key {
     MlKem(Secret),
 }
 
-/// The peer's public value is none of this group, or would give away the shared secret.
+/// The peer's public value is not in the group, or would reveal the shared secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InvalidPublicValue;
 
-/// These octets are no private key of this group.
+/// The input is not a valid private key for the group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InvalidPrivateKey;
 
@@ -140,14 +140,14 @@ impl PrivateKey {
         let mut octets = Zeroizing::new(vec![0; group.private_len()]);
         loop {
             rng.fill(&mut octets);
-            // Refused is a scalar of 0 or not below the order of the curve: once in 2^32 draws or less.
+            // `import` rejects a scalar that is 0 or not below the curve order: at most once in 2^32 draws.
             if let Ok(key) = PrivateKey::import(group, &octets) {
                 return key;
             }
         }
     }
 
-    /// From what `export` gave.
+    /// Restores a key from the output of `export`.
     pub fn import(group: Group, octets: &[u8]) -> Result<PrivateKey, InvalidPrivateKey> {
         if octets.len() != group.private_len() {
             return Err(InvalidPrivateKey);
@@ -191,16 +191,16 @@ impl PrivateKey {
         self.group
     }
 
-    /// The public value, as the KE payload carries it.
+    /// Returns the public value in KE payload encoding.
     pub fn public(&self) -> Vec<u8> {
         self.public.clone()
     }
 
-    /// The secret shared with who has answered with this public value, as it goes into SKEYSEED.
+    /// Computes the shared secret for SKEYSEED from the responder's public value.
     //= IK-26
     //= EX-7
     pub fn agree(&self, peer: &[u8]) -> Result<Secret, InvalidPublicValue> {
-        if peer.len() != self.group.answer_len() {
+        if peer.len() != self.group.response_len() {
             return Err(InvalidPublicValue);
         }
         match &self.key {
@@ -212,7 +212,7 @@ impl PrivateKey {
                 let mut point = [0; 32];
                 point.copy_from_slice(peer);
                 let shared = key.diffie_hellman(&PublicKey::from(point));
-                // A point of small order gives all zeros, whatever our key is (RFC 8031, 2; RFC 7748, 6.1).
+                // A point of small order yields all zeros for any private key (RFC 8031, 2; RFC 7748, 6.1).
                 if !shared.was_contributory() {
                     return Err(InvalidPublicValue);
                 }
@@ -231,13 +231,13 @@ impl fmt::Debug for PrivateKey {
 
 impl fmt::Display for InvalidPublicValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a valid public value of the group")
+        f.write_str("invalid public value for the group")
     }
 }
 
 impl fmt::Display for InvalidPrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a valid private key of the group")
+        f.write_str("invalid private key for the group")
     }
 }
 

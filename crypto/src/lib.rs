@@ -1,22 +1,22 @@
-//! Algorithms and secrets; no protocol of ours, no sockets, no clock.
+//! Cryptographic algorithms and secrets. Contains no pontoon protocol logic, sockets or clock.
 //!
 //! ```text
-//!   secret    octets that are wiped on drop, never printed, compared in constant time
+//!   secret    bytes that are zeroized on drop, never printed, compared in constant time
 //!   rng       the only source of randomness: the system's, or a seeded one for simulation
-//!   prf, kex  key derivation and key exchange of IKEv2
+//!   prf, kex  IKEv2 key derivation and key exchange
 //!   cipher    protection of ESP packets and IKE messages: `SealKey`, `OpenKey`
-//!   signature, certificate   who somebody is, and who vouches for it
-//!   sealing   state at rest
-//!   mschapv2  user name and password
-//!   tls       a handshake between certificates that ends in a key
-//!   hash      SHA-1 (where a protocol wants it and it protects nothing), SHA-256, comparison in constant time
+//!   signature, certificate   digital signatures, X.509 path validation and CRLs
+//!   sealing   encryption of state at rest
+//!   mschapv2  MS-CHAPv2 password authentication
+//!   tls       the TLS handshake of EAP-TLS
+//!   hash      MD5 and SHA-1 (where a protocol requires them), SHA-256, constant-time comparison
 //! ```
 //!
-//! Two implementations stand behind `cipher`: aws-lc-rs (`fast`, the packet path) and the RustCrypto crates
-//! (`reference`, IKE SK payloads). Tests hold them against each other.
+//! `cipher` has two backends: aws-lc-rs (`fast`, for the datapath) and the RustCrypto crates (`reference`, for IKE SK
+//! payloads). Tests cross-check them.
 //!
-//! What this crate does not offer on purpose: an API that takes a raw nonce. The IV of an AEAD comes from the
-//! epoch and counter that a `SealKey` owns; DESIGN, section 5.
+//! By design, no API takes a raw nonce. The IV of an AEAD comes from the epoch and counter that a `SealKey` owns; see
+//! docs/security.md.
 #![forbid(unsafe_code)]
 
 pub mod certificate;

@@ -1,4 +1,4 @@
-//! MS-CHAPv2 (RFC 2759): both sides prove that they know a password, and get a key from it (RFC 3079).
+//! MS-CHAPv2 (RFC 2759): mutual password authentication, and key derivation (RFC 3079).
 //!
 //! ```text
 //!   authenticator                              peer
@@ -8,8 +8,8 @@
 //!     session_key                              session_key
 //! ```
 //!
-//! Its hashes and ciphers are those of 1998: who records an exchange in clear finds the password. So it runs inside of IKE
-//! only, behind the certificate of the gateway.
+//! Its hashes and ciphers date from 1998: an eavesdropper can recover the password from an unprotected exchange. It
+//! therefore runs only inside IKE, after the gateway has authenticated with its certificate.
 
 use des::Des;
 use des::cipher::{BlockCipherEncrypt, KeyInit};
@@ -21,17 +21,17 @@ use crate::hash::sha1;
 
 pub const CHALLENGE_LEN: usize = 16;
 pub const NT_RESPONSE_LEN: usize = 24;
-/// Octets of the key that IKE gets: it is shorter, and zeros follow.
+/// The length of the MSK passed to IKE. The derived key is shorter and is padded with zeros.
 const SESSION_KEY_LEN: usize = 64;
 
-/// Octets of MD4, and of each half of the key.
+/// The length of an MD4 hash, and of each half of the derived key.
 const HASH_LEN: usize = 16;
-/// What one key of DES takes of a hash.
+/// The bytes of the password hash that form one DES key.
 const DES_KEY_LEN: usize = 7;
 
 /// RFC 2759, 8.7.
-const SIGNING: &[u8] = b"Magic server to client signing constant";
-const ONE_MORE: &[u8] = b"Pad to make it do more than one iteration";
+const SIGNING_MAGIC: &[u8] = b"Magic server to client signing constant";
+const PAD_MAGIC: &[u8] = b"Pad to make it do more than one iteration";
 /// RFC 3079, 3.4.
 const MASTER_KEY: &[u8] = b"This is the MPPE Master Key";
 const CLIENT_SENDS: &[u8] =
@@ -39,36 +39,36 @@ const CLIENT_SENDS: &[u8] =
 const SERVER_SENDS: &[u8] =
     b"On the client side, this is the receive key; on the server side, it is the send key.";
 
-/// MD4 of a password: as good as the password itself.
+/// The MD4 hash of a password. It is password-equivalent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordHash(Secret);
 
-/// What the answers to a password are computed over.
+/// The inputs to both responses, other than the password.
 #[derive(Clone, Copy, Debug)]
 pub struct Challenges<'a> {
     pub authenticator: &'a [u8; CHALLENGE_LEN],
     pub peer: &'a [u8; CHALLENGE_LEN],
-    /// The name as the peer wrote it, without a domain of Windows NT before it.
+    /// The user name as the peer sent it, without any Windows domain prefix.
     pub user: &'a [u8],
 }
 
 impl PasswordHash {
     /// `NtPasswordHash` (RFC 2759, 8.3).
     pub fn of(password: &str) -> PasswordHash {
-        // Never longer than this: nothing is left behind by a buffer that grows.
+        // Allocate the maximum up front, so that no reallocation leaves a copy of the password behind.
         let mut unicode = Vec::with_capacity(2 * password.len());
         unicode.extend(password.encode_utf16().flat_map(u16::to_le_bytes));
         PasswordHash(md4(&Secret::from(unicode)))
     }
 
-    /// The hash, which is as secret as the password.
+    /// Returns the hash, which is as sensitive as the password.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 }
 
 impl Challenges<'_> {
-    /// `GenerateNTResponse` (RFC 2759, 8.1): what the peer proves itself with.
+    /// `GenerateNTResponse` (RFC 2759, 8.1), which authenticates the peer.
     pub fn nt_response(&self, password: &PasswordHash) -> [u8; NT_RESPONSE_LEN] {
         let challenge = self.hash();
         let mut padded = Zeroizing::new([0; 3 * DES_KEY_LEN]);
@@ -80,14 +80,14 @@ impl Challenges<'_> {
         response
     }
 
-    /// `GenerateAuthenticatorResponse` (RFC 2759, 8.7) as text: what we prove ourselves with.
+    /// `GenerateAuthenticatorResponse` (RFC 2759, 8.7) as text, which authenticates the gateway.
     pub fn authenticator_response(
         &self,
         password: &PasswordHash,
         nt_response: &[u8; NT_RESPONSE_LEN],
     ) -> String {
-        let digest = sha1(&[md4(&password.0).as_bytes(), nt_response, SIGNING]);
-        let digest = sha1(&[&digest, &self.hash(), ONE_MORE]);
+        let digest = sha1(&[md4(&password.0).as_bytes(), nt_response, SIGNING_MAGIC]);
+        let digest = sha1(&[&digest, &self.hash(), PAD_MAGIC]);
         let hex: String = digest.iter().map(|octet| format!("{octet:02X}")).collect();
         format!("S={hex}")
     }
@@ -99,7 +99,7 @@ impl Challenges<'_> {
     }
 }
 
-/// The MSK of EAP-MSCHAPv2: what the peer sends with, then what it receives with (RFC 3079, 3.4), then zeros.
+/// Derives the EAP-MSCHAPv2 MSK: the peer's send key, its receive key (RFC 3079, 3.4), then zeros.
 pub fn session_key(password: &PasswordHash, nt_response: &[u8; NT_RESPONSE_LEN]) -> Secret {
     let master = Zeroizing::new(sha1(&[md4(&password.0).as_bytes(), nt_response, MASTER_KEY]));
     let mut key = Vec::with_capacity(SESSION_KEY_LEN);
@@ -116,7 +116,7 @@ fn md4(octets: &Secret) -> Secret {
     Secret::from(digest)
 }
 
-/// `DesEncrypt` (RFC 2759, 8.6). Behind every seven bits of the key stands one for parity, which nobody looks at.
+/// `DesEncrypt` (RFC 2759, 8.6). Every seven key bits are followed by a parity bit, which DES ignores.
 fn des(key: &[u8], block: [u8; 8]) -> [u8; 8] {
     let bits = key.iter().fold(0, |bits: u64, octet| (bits << 8) | u64::from(*octet));
     let spread: Zeroizing<[u8; 8]> =
@@ -132,7 +132,7 @@ mod tests {
     use crate::vectors::{known_answers, octets, text};
 
     #[test]
-    fn known_answers_of_both_rfcs() {
+    fn rfc_2759_and_rfc_3079_known_answers() {
         let all = known_answers("rfc/rfc2759-rfc3079-mschapv2.json");
         let known = &all["rfc2759"];
         let [authenticator, peer] =
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(session_key(&password, &response).as_bytes(), octets(&all["eap_mschapv2_msk"], "msk"));
     }
 
-    /// Outside of ASCII a password is not what it is in UTF-8; the longest characters take two units.
+    /// Covers non-ASCII characters and a surrogate pair.
     #[test]
     fn passwords_are_hashed_as_utf_16() {
         let hash = |octets: &[u8]| PasswordHash(md4(&Secret::from_slice(octets)));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_said_before_counts() {
+    fn nt_response_depends_on_every_input() {
         let password = PasswordHash::of("clientPass");
         let (one, two) = ([1; CHALLENGE_LEN], [2; CHALLENGE_LEN]);
         let response =

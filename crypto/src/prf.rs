@@ -11,7 +11,7 @@ use crate::Secret;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Prf {
-    /// For clients that know nothing better.
+    /// For legacy clients.
     HmacSha1,
     HmacSha256,
     HmacSha384,
@@ -27,7 +27,7 @@ impl Prf {
         self.output_len()
     }
 
-    /// In octets.
+    /// Returns the output length in octets.
     pub fn output_len(self) -> usize {
         match self {
             Prf::HmacSha1 => 20,
@@ -37,20 +37,20 @@ impl Prf {
         }
     }
 
-    /// prf(key, data), with the pieces of `data` as if they stood in one buffer.
+    /// Computes prf(key, data) over the concatenated pieces of `data`.
     //= IK-31
     pub fn prf(self, key: &[u8], data: &[&[u8]]) -> Secret {
         Secret::from_slice(sign(&hmac::Key::new(self.algorithm(), key), data).as_ref())
     }
 
-    /// The first `len` octets of prf+(key, seed), with the pieces of `seed` as if they stood in one buffer.
-    /// Panics past 255 rounds, which no key of IKEv2 comes near.
+    /// Returns the first `len` octets of prf+(key, seed) over the concatenated pieces of `seed`. Panics beyond 255
+    /// rounds, far more than any IKEv2 key needs.
     //= IK-31
     pub fn prf_plus(self, key: &[u8], seed: &[&[u8]], len: usize) -> Secret {
         assert!(len <= ROUNDS_MAX * self.output_len(), "prf+ ends after 255 rounds");
         let key = hmac::Key::new(self.algorithm(), key);
         let seed = Zeroizing::new(seed.concat());
-        // Filled without growing: a reallocation would leave key material behind.
+        // Allocated once: a reallocation would leave key material behind.
         let mut output = Zeroizing::new(vec![0; len]);
         let mut previous = Zeroizing::new(Vec::with_capacity(self.output_len()));
         for (round, part) in (1u8..=255).zip(output.chunks_mut(self.output_len())) {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn prf_plus_is_the_chain_of_the_rfc_at_every_length() {
+    fn prf_plus_matches_rfc_definition_at_every_length() {
         for prf in [Prf::HmacSha1].into_iter().chain(SHA2) {
             let t1 = prf.prf(b"key", &[b"se", b"ed", &[1]]);
             let t2 = prf.prf(b"key", &[t1.as_bytes(), b"seed", &[2]]);
@@ -162,13 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn the_last_round_is_the_255th() {
+    fn prf_plus_allows_255_rounds() {
         assert_eq!(Prf::HmacSha256.prf_plus(b"key", &[b"seed"], 255 * 32).len(), 255 * 32);
     }
 
     #[test]
     #[should_panic(expected = "255 rounds")]
-    fn a_256th_round_is_refused() {
+    fn prf_plus_panics_beyond_255_rounds() {
         Prf::HmacSha256.prf_plus(b"key", &[b"seed"], 255 * 32 + 1);
     }
 }

@@ -1,9 +1,9 @@
-//! Where randomness comes from. Everything that needs some takes `&mut dyn Rng`, so that a simulation with a seed
-//! is the same run every time.
+//! Random number generators. All code that needs randomness takes `&mut dyn Rng`, so that a seeded simulation is
+//! reproducible.
 //!
-//! `SeededRng` is ChaCha20 with fast key erasure: each refill yields the next key and the octets to hand out, and
-//! the old key is gone, so what was handed out cannot be computed from a later state. It also makes the IVs of
-//! AES-CBC inside a `SealKey`, seeded from the system, without a system call a packet.
+//! `SeededRng` is ChaCha20 with fast key erasure: each refill produces the next key and the output bytes and erases the
+//! old key, so past output cannot be recovered from a later state. Seeded from the system, it also generates the
+//! AES-CBC IVs of a `SealKey` without a system call per packet.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use chacha20::cipher::{KeyIvInit, StreamCipher};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 pub trait Rng: Send {
-    /// Overwrites all of `out` with random octets.
+    /// Fills `out` with random bytes.
     fn fill(&mut self, out: &mut [u8]);
 
     fn u32(&mut self) -> u32 {
@@ -34,12 +34,12 @@ pub trait Rng: Send {
     }
 }
 
-/// The random source of the operating system, asked each time.
+/// The operating system's random source, unbuffered.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsRng;
 
 impl Rng for OsRng {
-    /// Panics if the system has no randomness to give: nothing of ours can go on safely then.
+    /// Panics if the system's random source fails, because it would be unsafe to continue.
     fn fill(&mut self, out: &mut [u8]) {
         getrandom::fill(out).expect("the system's random source works");
     }
@@ -48,7 +48,7 @@ impl Rng for OsRng {
 const KEY_LEN: usize = 32;
 const POOL_LEN: usize = 512;
 
-/// A deterministic generator: the same seed gives the same octets, in whatever portions they are taken.
+/// A deterministic generator: the same seed yields the same bytes, regardless of read sizes.
 #[derive(Zeroize, ZeroizeOnDrop)]
 pub struct SeededRng {
     key: [u8; KEY_LEN],
@@ -57,7 +57,7 @@ pub struct SeededRng {
 }
 
 impl SeededRng {
-    /// For simulations and tests; a seed of 64 bits protects nothing.
+    /// For simulations and tests only: a 64-bit seed is not secure.
     pub fn new(seed: u64) -> SeededRng {
         let mut wide = [0; KEY_LEN];
         wide[..8].copy_from_slice(&seed.to_le_bytes());
@@ -68,7 +68,7 @@ impl SeededRng {
         SeededRng { key: seed, pool: [0; POOL_LEN], used: POOL_LEN }
     }
 
-    /// A generator of its own, seeded from another one.
+    /// Creates an independent generator seeded from `rng`.
     pub fn from_rng(rng: &mut dyn Rng) -> SeededRng {
         let mut seed = Zeroizing::new([0; KEY_LEN]);
         rng.fill(seed.as_mut());
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_whole_run_whatever_the_portions() {
+    fn output_is_independent_of_read_sizes() {
         let whole = SeededRng::new(7).vec(5_000);
         let mut rng = SeededRng::new(7);
         let mut portions = Vec::new();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn octets_are_handed_out_once() {
+    fn output_does_not_repeat() {
         let mut rng = SeededRng::new(1);
         let mut seen: Vec<_> = (0..10_000).map(|_| rng.u64()).collect();
         seen.sort_unstable();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_system_gives_different_octets_each_time() {
+    fn os_rng_output_differs_between_calls() {
         assert_ne!(OsRng.vec(32), OsRng.vec(32));
     }
 }

@@ -1,13 +1,13 @@
-//! State at rest: XChaCha20-Poly1305 under a storage key.
+//! Encrypts state at rest with XChaCha20-Poly1305 under a storage key.
 //!
 //! ```text
 //!   version (1) | key id (8) | nonce (24) | ciphertext | tag (16)
 //! ```
 //!
-//! The nonce is random: 192 bits leave no chance of a repetition, and a file has no counter that would survive a
-//! restored backup. The context (what is stored and where) goes in as associated data, so that a record cannot be
-//! moved to another place. The key id tells which generation of the storage key sealed a value, so that keys can
-//! rotate and an old generation be destroyed.
+//! The nonce is random: 192 bits make a collision negligible, and a stored counter would not survive restoring a
+//! backup. The context (what is stored, and where) is associated data, so a record cannot be moved to another location.
+//! The key ID identifies the generation of the storage key that sealed a value, so that keys can be rotated and old
+//! generations destroyed.
 
 use std::fmt;
 
@@ -25,7 +25,7 @@ const NONCE_LEN: usize = 24;
 const TAG_LEN: usize = 16;
 const HEAD_LEN: usize = 1 + ID_LEN + NONCE_LEN;
 
-/// How many octets a sealed value is longer than the plain one.
+/// The bytes that sealing adds to a value.
 pub const OVERHEAD: usize = HEAD_LEN + TAG_LEN;
 
 /// A key that seals values at rest.
@@ -36,28 +36,28 @@ pub struct StorageKey {
     id: KeyId,
 }
 
-/// Names a generation of the storage key without telling anything about it: a truncated hash.
+/// A truncated hash that identifies a generation of the storage key without revealing it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; ID_LEN]);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenError {
-    /// Too short, or of a version that we do not know.
+    /// Too short, or an unknown version.
     Format,
     /// Sealed under another key.
     Key(KeyId),
-    /// Damaged, or sealed for another context.
+    /// Corrupted, or sealed for another context.
     Damaged,
 }
 
-/// A storage key has 32 octets.
+/// The input does not have the 32 bytes of a storage key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InvalidStorageKey {
     pub len: usize,
 }
 
 impl StorageKey {
-    /// In octets.
+    /// The key length in bytes.
     pub const LEN: usize = 32;
 
     pub fn generate(rng: &mut dyn Rng) -> StorageKey {
@@ -66,14 +66,14 @@ impl StorageKey {
         StorageKey::new(*key)
     }
 
-    /// From the octets of a key file.
+    /// Loads a key from the contents of a key file.
     pub fn from_bytes(octets: &[u8]) -> Result<StorageKey, InvalidStorageKey> {
         let key: [u8; StorageKey::LEN] =
             octets.try_into().map_err(|_| InvalidStorageKey { len: octets.len() })?;
         Ok(StorageKey::new(key))
     }
 
-    /// For the key file.
+    /// Returns the contents for a key file.
     pub fn to_bytes(&self) -> Secret {
         Secret::from_slice(&self.key)
     }
@@ -82,7 +82,7 @@ impl StorageKey {
         self.id
     }
 
-    /// Seals `plain` for `context`; `OVERHEAD` octets longer.
+    /// Seals `plain` for `context`. The result is `OVERHEAD` bytes longer.
     pub fn seal(&self, context: &[u8], plain: &[u8], rng: &mut dyn Rng) -> Vec<u8> {
         let mut sealed = Vec::with_capacity(plain.len() + OVERHEAD);
         sealed.push(VERSION);
@@ -102,7 +102,7 @@ impl StorageKey {
         sealed
     }
 
-    /// Opens what `seal` made for the same context.
+    /// Opens a value sealed with the same context.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Secret, OpenError> {
         let id = key_id(sealed).ok_or(OpenError::Format)?;
         if id != self.id {
@@ -134,7 +134,7 @@ impl StorageKey {
     }
 }
 
-/// The key that a sealed value needs; `None` when it is no sealed value.
+/// Returns the ID of the key that sealed a value, or `None` if the format is invalid.
 pub fn key_id(sealed: &[u8]) -> Option<KeyId> {
     if sealed.len() < OVERHEAD || sealed[0] != VERSION {
         return None;
@@ -144,7 +144,7 @@ pub fn key_id(sealed: &[u8]) -> Option<KeyId> {
     Some(KeyId(id))
 }
 
-/// The head is of fixed length, so no context can be taken for another one.
+/// `head` has a fixed length, so the concatenation is unambiguous.
 fn associated_data(head: &[u8], context: &[u8]) -> Vec<u8> {
     [head, context].concat()
 }
@@ -178,7 +178,7 @@ impl fmt::Display for OpenError {
         match self {
             OpenError::Format => f.write_str("not a sealed value of a known version"),
             OpenError::Key(id) => write!(f, "sealed under another storage key ({id})"),
-            OpenError::Damaged => f.write_str("damaged, or sealed for another place"),
+            OpenError::Damaged => f.write_str("damaged, or sealed for another location"),
         }
     }
 }
@@ -187,7 +187,7 @@ impl std::error::Error for OpenError {}
 
 impl fmt::Display for InvalidStorageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a storage key has {} octets, not {}", StorageKey::LEN, self.len)
+        write!(f, "a storage key has {} bytes, not {}", StorageKey::LEN, self.len)
     }
 }
 
@@ -199,7 +199,7 @@ mod tests {
     use crate::rng::SeededRng;
 
     #[test]
-    fn what_is_sealed_opens_with_the_same_key_and_context_only() {
+    fn sealed_value_opens_only_with_same_key_and_context() {
         let rng = &mut SeededRng::new(1);
         let key = StorageKey::generate(rng);
         let other = StorageKey::generate(rng);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_values_do_not_look_equal_and_keys_survive_their_file() {
+    fn sealing_is_randomized_and_key_round_trips() {
         let rng = &mut SeededRng::new(3);
         let key = StorageKey::generate(rng);
         let (first, second) = (key.seal(b"", b"same", rng), key.seal(b"", b"same", rng));

@@ -1,7 +1,6 @@
-//! Octets that nobody should see: wiped on drop, never printed, compared in constant time.
+//! Secret bytes: zeroized on drop, never printed, compared in constant time.
 //!
-//! There is no `Deref`, `AsRef`, `Display` or `Index`: whoever needs the octets says so with `as_bytes`, which a
-//! reader can search for.
+//! There is no `Deref`, `AsRef`, `Display` or `Index`: all access goes through `as_bytes`, which is easy to search for.
 
 use std::fmt;
 
@@ -17,7 +16,7 @@ impl Secret {
         Secret(octets.to_vec())
     }
 
-    /// The octets themselves. Copies of them are not wiped: keep them short-lived.
+    /// Exposes the bytes. Copies are not zeroized, so keep them short-lived.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -30,9 +29,9 @@ impl Secret {
         self.0.is_empty()
     }
 
-    /// Consecutive pieces of the given lengths, as key material is cut up (RFC 7296, 2.14 and 2.17).
-    /// `None` when the lengths do not add up to the whole.
-    pub fn cut<const N: usize>(&self, lengths: [usize; N]) -> Option<[Secret; N]> {
+    /// Splits key material into consecutive pieces of the given lengths (RFC 7296, 2.14 and 2.17). Returns `None`
+    /// unless the lengths add up to the total.
+    pub fn split<const N: usize>(&self, lengths: [usize; N]) -> Option<[Secret; N]> {
         if lengths.iter().try_fold(0usize, |sum, length| sum.checked_add(*length)) != Some(self.len()) {
             return None;
         }
@@ -60,7 +59,7 @@ impl<const N: usize> From<[u8; N]> for Secret {
 }
 
 impl PartialEq for Secret {
-    /// In constant time for secrets of one length; the length itself is no secret.
+    /// Constant-time for secrets of equal length. The length is not secret.
     fn eq(&self, other: &Secret) -> bool {
         self.0.ct_eq(&other.0).into()
     }
@@ -98,20 +97,20 @@ mod tests {
     }
 
     #[test]
-    fn cut_takes_consecutive_pieces_and_nothing_less_than_all() {
+    fn split_requires_lengths_to_add_up() {
         let secret = Secret::from_slice(b"aabbbc");
-        let [a, b, none, c] = secret.cut([2, 3, 0, 1]).unwrap();
+        let [a, b, none, c] = secret.split([2, 3, 0, 1]).unwrap();
         assert_eq!(
             (a.as_bytes(), b.as_bytes(), none.is_empty(), c.as_bytes()),
             (&b"aa"[..], &b"bbb"[..], true, &b"c"[..])
         );
-        assert!(secret.cut([2, 3]).is_none());
-        assert!(secret.cut([2, 5]).is_none());
-        assert!(secret.cut([usize::MAX, 7]).is_none());
+        assert!(secret.split([2, 3]).is_none());
+        assert!(secret.split([2, 5]).is_none());
+        assert!(secret.split([usize::MAX, 7]).is_none());
     }
 
     #[test]
-    fn wiped_on_request_and_by_type_on_drop() {
+    fn secret_is_zeroized_explicitly_and_on_drop() {
         fn wipes_on_drop<T: ZeroizeOnDrop>(_: &T) {}
         let mut secret = Secret::from_slice(b"abcd");
         wipes_on_drop(&secret);

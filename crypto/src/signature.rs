@@ -1,12 +1,12 @@
-//! Digital signatures: RSA, ECDSA and Ed25519, and the names that PKIX gives their schemes.
+//! Digital signatures with RSA, ECDSA and Ed25519, and the PKIX identifiers of their schemes.
 //!
 //! ```text
 //!   SigningKey::from_pem ─ sign(scheme) ─┐         ┌─ Scheme::identifier
 //!   VerifyingKey::from_spki ─ verify ────┴─ Scheme ┴─ Scheme::from_identifier
 //! ```
 //!
-//! RSA keys have 2048 bits or more. A key signs and verifies only what belongs to its kind: what a peer claims about a
-//! signature never chooses how its key is read.
+//! RSA keys must have at least 2048 bits. A key signs and verifies only with schemes for its own type: the scheme that
+//! a peer claims never determines how its key is parsed.
 
 mod identifier;
 mod legacy;
@@ -29,43 +29,43 @@ pub enum Hash {
     Sha512,
 }
 
-/// How a message is signed.
+/// A signature scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
     /// RSASSA-PKCS1-v1_5 (RFC 8017, 8.2).
     RsaPkcs1(Hash),
-    /// The same with SHA-1, which protects nobody who has a choice.
+    /// RSASSA-PKCS1-v1_5 with SHA-1. Weak; only for peers that support nothing else.
     RsaPkcs1Sha1,
-    /// RSASSA-PSS, its salt as long as the hash (RFC 8017, 8.1).
+    /// RSASSA-PSS with a salt as long as the hash (RFC 8017, 8.1).
     RsaPss(Hash),
-    /// ECDSA; the signature is a DER sequence of its two numbers (RFC 3279, 2.2.3).
+    /// ECDSA with the signature encoded as a DER sequence of r and s (RFC 3279, 2.2.3).
     Ecdsa(Hash),
-    /// ECDSA; the two numbers stand one behind the other, and the curve is as strong as the hash (RFC 4754, 7).
+    /// ECDSA with the signature encoded as r | s, and the curve matched to the hash (RFC 4754, 7).
     EcdsaFixed(Hash),
     Ed25519,
 }
 
-/// What kind of key it is.
+/// The type of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum KeyType {
     Rsa,
     P256,
     P384,
     Ed25519,
 }
 
-/// Why octets are no key that we can use.
+/// An error from loading a private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BadKey {
+pub enum PrivateKeyError {
     /// No PEM section with a private key.
     Absent,
-    /// A private key behind a passphrase.
+    /// The private key is protected by a passphrase.
     Encrypted,
-    /// Another algorithm or curve, RSA below 2048 bits, or damaged.
+    /// An unsupported algorithm or curve, RSA below 2048 bits, or a corrupted key.
     Unsupported,
 }
 
-/// A private key. Its octets live in the library that signs, which wipes them.
+/// A private key. aws-lc holds the key material and zeroizes it.
 pub struct SigningKey(Private);
 
 enum Private {
@@ -73,9 +73,9 @@ enum Private {
         key: RsaKeyPair,
         legacy: legacy::Sha1Key,
     },
-    /// One for each form of the signature.
+    /// One key pair per signature encoding.
     Ecdsa {
-        kind: Kind,
+        kind: KeyType,
         der: EcdsaKeyPair,
         fixed: EcdsaKeyPair,
     },
@@ -83,13 +83,13 @@ enum Private {
 }
 
 impl SigningKey {
-    /// The first private key of a PEM text: PKCS#8, PKCS#1 or SEC 1.
-    pub fn from_pem(pem: &[u8]) -> Result<SigningKey, BadKey> {
+    /// Loads the first private key in a PEM file: PKCS#8, PKCS#1 or SEC 1.
+    pub fn from_pem(pem: &[u8]) -> Result<SigningKey, PrivateKeyError> {
         let encrypted = || pem.windows(9).any(|window| window == b"ENCRYPTED");
-        let absent = |_| if encrypted() { BadKey::Encrypted } else { BadKey::Absent };
+        let absent = |_| if encrypted() { PrivateKeyError::Encrypted } else { PrivateKeyError::Absent };
         let der = zeroize::Zeroizing::new(PrivateKeyDer::from_pem_slice(pem).map_err(absent)?);
         if encrypted() {
-            return Err(BadKey::Encrypted);
+            return Err(PrivateKeyError::Encrypted);
         }
         let octets = der.secret_der();
         let rsa = match &*der {
@@ -97,12 +97,12 @@ impl SigningKey {
             _ => RsaKeyPair::from_pkcs8(octets),
         };
         if let Ok(key) = rsa {
-            let legacy = legacy::Sha1Key::of(&key).ok_or(BadKey::Unsupported)?;
+            let legacy = legacy::Sha1Key::of(&key).ok_or(PrivateKeyError::Unsupported)?;
             return Ok(SigningKey(Private::Rsa { key, legacy }));
         }
         let curves = [
-            (Kind::P256, &lc::ECDSA_P256_SHA256_ASN1_SIGNING, &lc::ECDSA_P256_SHA256_FIXED_SIGNING),
-            (Kind::P384, &lc::ECDSA_P384_SHA384_ASN1_SIGNING, &lc::ECDSA_P384_SHA384_FIXED_SIGNING),
+            (KeyType::P256, &lc::ECDSA_P256_SHA256_ASN1_SIGNING, &lc::ECDSA_P256_SHA256_FIXED_SIGNING),
+            (KeyType::P384, &lc::ECDSA_P384_SHA384_ASN1_SIGNING, &lc::ECDSA_P384_SHA384_FIXED_SIGNING),
         ];
         for (kind, der, fixed) in curves {
             let pair = |algorithm| EcdsaKeyPair::from_private_key_der(algorithm, octets);
@@ -110,16 +110,17 @@ impl SigningKey {
                 return Ok(SigningKey(Private::Ecdsa { kind, der, fixed }));
             }
         }
-        let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(octets).map_err(|_| BadKey::Unsupported)?;
+        let key =
+            Ed25519KeyPair::from_pkcs8_maybe_unchecked(octets).map_err(|_| PrivateKeyError::Unsupported)?;
         Ok(SigningKey(Private::Ed25519(key)))
     }
 
-    /// What it can sign with, the one that most others understand first.
+    /// Returns the schemes that this key can sign with, most widely supported first.
     pub fn schemes(&self) -> &'static [Scheme] {
         use Hash::{Sha256, Sha384, Sha512};
         use Scheme::{Ecdsa, EcdsaFixed, RsaPkcs1, RsaPkcs1Sha1, RsaPss};
         match self.kind() {
-            Kind::Rsa => &[
+            KeyType::Rsa => &[
                 RsaPkcs1(Sha256),
                 RsaPkcs1(Sha384),
                 RsaPkcs1(Sha512),
@@ -128,21 +129,21 @@ impl SigningKey {
                 RsaPss(Sha512),
                 RsaPkcs1Sha1,
             ],
-            Kind::P256 => &[Ecdsa(Sha256), EcdsaFixed(Sha256)],
-            Kind::P384 => &[Ecdsa(Sha384), EcdsaFixed(Sha384)],
-            Kind::Ed25519 => &[Scheme::Ed25519],
+            KeyType::P256 => &[Ecdsa(Sha256), EcdsaFixed(Sha256)],
+            KeyType::P384 => &[Ecdsa(Sha384), EcdsaFixed(Sha384)],
+            KeyType::Ed25519 => &[Scheme::Ed25519],
         }
     }
 
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> KeyType {
         match &self.0 {
-            Private::Rsa { .. } => Kind::Rsa,
+            Private::Rsa { .. } => KeyType::Rsa,
             Private::Ecdsa { kind, .. } => *kind,
-            Private::Ed25519(_) => Kind::Ed25519,
+            Private::Ed25519(_) => KeyType::Ed25519,
         }
     }
 
-    /// True when `public` verifies what this key signs.
+    /// Returns whether `public` is the public half of this key.
     pub fn belongs_to(&self, public: &VerifyingKey) -> bool {
         let own = match &self.0 {
             Private::Rsa { key, .. } => key.public_key().as_ref(),
@@ -152,7 +153,7 @@ impl SigningKey {
         public.kind == self.kind() && public.octets == own
     }
 
-    /// `None` for a scheme that is not in `schemes`.
+    /// Signs `message`. Returns `None` if `scheme` is not in `schemes`.
     pub fn sign(&self, scheme: Scheme, message: &[u8]) -> Option<Vec<u8>> {
         let rng = SystemRandom::new();
         match (&self.0, scheme) {
@@ -185,24 +186,24 @@ impl SigningKey {
 /// A public key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct VerifyingKey {
-    kind: Kind,
-    /// As X.509 has them within the bit string: `RSAPublicKey`, a point, or the 32 octets of Ed25519.
+    kind: KeyType,
+    /// The X.509 `subjectPublicKey`: `RSAPublicKey`, an EC point, or the 32 octets of Ed25519.
     octets: Vec<u8>,
 }
 
 impl VerifyingKey {
-    /// From a DER `SubjectPublicKeyInfo` (RFC 5280, 4.1.2.7). `None` for what we do not know.
+    /// Parses a DER `SubjectPublicKeyInfo` (RFC 5280, 4.1.2.7). Returns `None` for an unsupported key.
     pub fn from_spki(der: &[u8]) -> Option<VerifyingKey> {
         let (_, spki) = SubjectPublicKeyInfo::from_der(der).ok()?;
         let octets = spki.subject_public_key.data.to_vec();
         Some(VerifyingKey { kind: identifier::key_kind(&spki.algorithm)?, octets })
     }
 
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> KeyType {
         self.kind
     }
 
-    /// SHA-1 of the key's own octets, as subject key identifiers mostly are (RFC 5280, 4.2.1.2).
+    /// Returns the SHA-1 hash of the raw key, the usual subject key identifier (RFC 5280, 4.2.1.2).
     pub fn sha1(&self) -> [u8; 20] {
         crate::hash::sha1(&[&self.octets])
     }
@@ -216,22 +217,22 @@ impl VerifyingKey {
         use Hash::{Sha256, Sha384, Sha512};
         use Scheme::{Ecdsa, EcdsaFixed, RsaPkcs1, RsaPkcs1Sha1, RsaPss};
         Some(match (self.kind, scheme) {
-            (Kind::Rsa, RsaPkcs1(Sha256)) => &lc::RSA_PKCS1_2048_8192_SHA256,
-            (Kind::Rsa, RsaPkcs1(Sha384)) => &lc::RSA_PKCS1_2048_8192_SHA384,
-            (Kind::Rsa, RsaPkcs1(Sha512)) => &lc::RSA_PKCS1_2048_8192_SHA512,
-            (Kind::Rsa, RsaPkcs1Sha1) => &lc::RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY,
-            (Kind::Rsa, RsaPss(Sha256)) => &lc::RSA_PSS_2048_8192_SHA256,
-            (Kind::Rsa, RsaPss(Sha384)) => &lc::RSA_PSS_2048_8192_SHA384,
-            (Kind::Rsa, RsaPss(Sha512)) => &lc::RSA_PSS_2048_8192_SHA512,
-            (Kind::P256, Ecdsa(Sha256)) => &lc::ECDSA_P256_SHA256_ASN1,
-            (Kind::P256, Ecdsa(Sha384)) => &lc::ECDSA_P256_SHA384_ASN1,
-            (Kind::P256, Ecdsa(Sha512)) => &lc::ECDSA_P256_SHA512_ASN1,
-            (Kind::P384, Ecdsa(Sha256)) => &lc::ECDSA_P384_SHA256_ASN1,
-            (Kind::P384, Ecdsa(Sha384)) => &lc::ECDSA_P384_SHA384_ASN1,
-            (Kind::P384, Ecdsa(Sha512)) => &lc::ECDSA_P384_SHA512_ASN1,
-            (Kind::P256, EcdsaFixed(Sha256)) => &lc::ECDSA_P256_SHA256_FIXED,
-            (Kind::P384, EcdsaFixed(Sha384)) => &lc::ECDSA_P384_SHA384_FIXED,
-            (Kind::Ed25519, Scheme::Ed25519) => &lc::ED25519,
+            (KeyType::Rsa, RsaPkcs1(Sha256)) => &lc::RSA_PKCS1_2048_8192_SHA256,
+            (KeyType::Rsa, RsaPkcs1(Sha384)) => &lc::RSA_PKCS1_2048_8192_SHA384,
+            (KeyType::Rsa, RsaPkcs1(Sha512)) => &lc::RSA_PKCS1_2048_8192_SHA512,
+            (KeyType::Rsa, RsaPkcs1Sha1) => &lc::RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY,
+            (KeyType::Rsa, RsaPss(Sha256)) => &lc::RSA_PSS_2048_8192_SHA256,
+            (KeyType::Rsa, RsaPss(Sha384)) => &lc::RSA_PSS_2048_8192_SHA384,
+            (KeyType::Rsa, RsaPss(Sha512)) => &lc::RSA_PSS_2048_8192_SHA512,
+            (KeyType::P256, Ecdsa(Sha256)) => &lc::ECDSA_P256_SHA256_ASN1,
+            (KeyType::P256, Ecdsa(Sha384)) => &lc::ECDSA_P256_SHA384_ASN1,
+            (KeyType::P256, Ecdsa(Sha512)) => &lc::ECDSA_P256_SHA512_ASN1,
+            (KeyType::P384, Ecdsa(Sha256)) => &lc::ECDSA_P384_SHA256_ASN1,
+            (KeyType::P384, Ecdsa(Sha384)) => &lc::ECDSA_P384_SHA384_ASN1,
+            (KeyType::P384, Ecdsa(Sha512)) => &lc::ECDSA_P384_SHA512_ASN1,
+            (KeyType::P256, EcdsaFixed(Sha256)) => &lc::ECDSA_P256_SHA256_FIXED,
+            (KeyType::P384, EcdsaFixed(Sha384)) => &lc::ECDSA_P384_SHA384_FIXED,
+            (KeyType::Ed25519, Scheme::Ed25519) => &lc::ED25519,
             _ => return None,
         })
     }
@@ -249,19 +250,19 @@ impl fmt::Debug for VerifyingKey {
     }
 }
 
-impl fmt::Display for BadKey {
+impl fmt::Display for PrivateKeyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            BadKey::Absent => "there is no private key in it (PEM)",
-            BadKey::Encrypted => "the key is encrypted, and there is nobody to ask for its passphrase",
-            BadKey::Unsupported => {
-                "no key that we can use: RSA from 2048 bits on, ECDSA P-256 or P-384, or Ed25519"
+            PrivateKeyError::Absent => "it contains no private key (PEM)",
+            PrivateKeyError::Encrypted => "the key is encrypted, and passphrases are not supported",
+            PrivateKeyError::Unsupported => {
+                "unsupported key: use RSA (2048 bits or more), ECDSA P-256 or P-384, or Ed25519"
             }
         })
     }
 }
 
-impl std::error::Error for BadKey {}
+impl std::error::Error for PrivateKeyError {}
 
 #[cfg(test)]
 mod tests;

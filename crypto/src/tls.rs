@@ -1,17 +1,19 @@
-//! TLS where it makes a key and carries nothing: the handshake inside EAP-TLS (RFC 5216 with TLS 1.2, RFC 9190 with TLS 1.3).
-//! Both sides show certificates. Octets come in and go out; there is no socket, no clock, and no randomness but what is given.
+//! The TLS handshake of EAP-TLS (RFC 5216 with TLS 1.2, RFC 9190 with TLS 1.3), used only to authenticate and derive a
+//! key. Both sides present certificates. This module is sans-IO: it has no socket or clock, and the caller supplies the
+//! randomness.
 //!
 //! ```text
-//!   Server { seed, heard, signature }  + flight of the client ──> flight of ours [+ Proven { chain, key }]
-//!   Client { connection }              + flight of the server ──> the same from the other side
+//!   Server { seed, flights, signature } + client flight ──> server flight [+ Established { chain, key }]
+//!   Client { connection }               + server flight ──> client flight [+ Established { chain, key }]
 //! ```
 //!
-//! rustls does the protocol. A connection of rustls cannot be written down, and ours have to move to other nodes in the middle
-//! of a handshake. So a `Server` is no connection but what one follows from: with each flight a connection is made anew from the
-//! seed, hears all that was said before, and comes to the same octets. Everybody who has the `Server` can go on with it.
+//! rustls implements the protocol. A rustls connection cannot be serialized, but a handshake must be able to move to
+//! another node. `Server` therefore stores the inputs of a connection instead. For each flight it rebuilds the
+//! connection from the seed and replays the earlier flights, which reproduces the same output. Any node with a copy of
+//! the `Server` can continue.
 //!
-//! What is proved here is that the other side has the key of its certificate. Whether that certificate is to be believed is for
-//! the caller to judge (`certificate::Authorities`), who must not use the key before.
+//! The handshake proves only that the peer holds its certificate's private key. The caller must validate the
+//! certificate (`certificate::TrustStore`) before using the derived key.
 
 mod client;
 mod possession;
@@ -31,71 +33,71 @@ use crate::certificate::Certificate;
 pub use client::{Client, Version};
 pub use server::Server;
 
-/// Octets of the key that EAP hands on, the MSK (RFC 3748, 7.10).
+/// The length of the MSK that EAP exports (RFC 3748, 7.10).
 const KEY_LEN: usize = 64;
-/// Octets that are exported: TLS 1.3 makes others where the length is another (RFC 9190, 2.3).
+/// The length of the exported material. In TLS 1.3 the output depends on the requested length (RFC 9190, 2.3).
 const MATERIAL_LEN: usize = 128;
-/// The type of EAP-TLS, which its keys under TLS 1.3 are bound to.
+/// The EAP-TLS method type, which is the exporter context in TLS 1.3.
 const EAP_TLS: u8 = 13;
-/// What a server says under TLS 1.3 once it is content (RFC 9190, 2.1.1).
-const CONTENT: u8 = 0;
+/// The protected success indication that a TLS 1.3 server sends (RFC 9190, 2.1.1).
+const SUCCESS_INDICATION: u8 = 0;
 
-/// The other side has the key of the first of these certificates.
+/// The result of a completed handshake. The peer holds the private key of the first certificate in `chain`.
 #[derive(Clone, Debug)]
-pub struct Proven {
+pub struct Established {
     pub chain: Vec<Certificate>,
-    /// What both have now, the MSK.
+    /// The MSK.
     pub key: Secret,
 }
 
-/// What a flight of the other side comes to.
+/// The result of processing one flight from the peer.
 #[derive(Clone, Debug)]
-pub struct Heard {
-    /// To be said in turn. Empty: the other side has not said all yet, or nothing is left to say.
-    pub answer: Vec<u8>,
-    /// Once, when nothing more is wanted from the other side.
-    pub proven: Option<Proven>,
+pub struct FlightOutput {
+    /// The flight to send. Empty if the peer's flight is incomplete or there is nothing left to send.
+    pub response: Vec<u8>,
+    /// Set once, when no more input is needed from the peer.
+    pub established: Option<Established>,
 }
 
-/// Why there is no key. For the administrator; a stranger learns none of it.
+/// The reason for a failed handshake. Reported to the administrator, never to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// Octets that are no TLS, or not at this place.
-    Garbled,
-    /// No version, cipher, group or kind of signature that both take.
-    Unlike,
+pub enum HandshakeError {
+    /// A malformed or unexpected TLS message.
+    Malformed,
+    /// No common version, cipher suite, group or signature scheme.
+    Incompatible,
     NoCertificate,
-    /// A signature or a key that does not fit the certificate, or not what was said before.
-    Forged,
-    /// The other side does not believe our certificate.
-    Distrusted,
-    /// The other side gives up for another reason.
-    Ended,
+    /// A signature or key does not match the certificate or the transcript.
+    BadSignature,
+    /// The peer rejected the local certificate.
+    CertificateRejected,
+    /// The peer sent another alert.
+    Alert,
     Internal,
 }
 
-impl Failure {
+impl HandshakeError {
     pub fn text(self) -> &'static str {
         match self {
-            Failure::Garbled => "garbled TLS",
-            Failure::Unlike => "TLS with nothing in it that both sides take",
-            Failure::NoCertificate => "TLS without a certificate",
-            Failure::Forged => "a wrong signature in TLS",
-            Failure::Distrusted => "the peer does not believe our certificate in TLS",
-            Failure::Ended => "the peer has ended TLS with an alert",
-            Failure::Internal => "TLS has failed on our side",
+            HandshakeError::Malformed => "a malformed TLS message",
+            HandshakeError::Incompatible => "no common TLS version or algorithms",
+            HandshakeError::NoCertificate => "no certificate in the TLS handshake",
+            HandshakeError::BadSignature => "an invalid signature in the TLS handshake",
+            HandshakeError::CertificateRejected => "the peer rejected our TLS certificate",
+            HandshakeError::Alert => "the peer aborted TLS with an alert",
+            HandshakeError::Internal => "an internal TLS error",
         }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for HandshakeError {
+    fn from(error: Error) -> HandshakeError {
         use AlertDescription as Alert;
         match error {
-            Error::NoCertificatesPresented => Failure::NoCertificate,
-            Error::PeerIncompatible(_) => Failure::Unlike,
+            Error::NoCertificatesPresented => HandshakeError::NoCertificate,
+            Error::PeerIncompatible(_) => HandshakeError::Incompatible,
             Error::InvalidCertificate(CertificateError::BadSignature) | Error::DecryptError => {
-                Failure::Forged
+                HandshakeError::BadSignature
             }
             Error::AlertReceived(
                 Alert::BadCertificate
@@ -105,72 +107,76 @@ impl From<Error> for Failure {
                 | Alert::CertificateUnknown
                 | Alert::UnknownCA
                 | Alert::AccessDenied,
-            ) => Failure::Distrusted,
-            Error::AlertReceived(_) => Failure::Ended,
+            ) => HandshakeError::CertificateRejected,
+            Error::AlertReceived(_) => HandshakeError::Alert,
             Error::EncryptError
             | Error::FailedToGetCurrentTime
             | Error::FailedToGetRandomBytes
             | Error::General(_)
-            | Error::InconsistentKeys(_) => Failure::Internal,
-            _ => Failure::Garbled,
+            | Error::InconsistentKeys(_) => HandshakeError::Internal,
+            _ => HandshakeError::Malformed,
         }
     }
 }
 
-impl From<io::Error> for Failure {
-    /// A buffer is full, or octets follow the end of a connection.
-    fn from(_: io::Error) -> Failure {
-        Failure::Garbled
+impl From<io::Error> for HandshakeError {
+    /// A buffer is full, or data follows the end of the connection.
+    fn from(_: io::Error) -> HandshakeError {
+        HandshakeError::Malformed
     }
 }
 
-/// Lets a connection hear a flight. What it says in turn.
+/// Feeds a flight to the connection and returns the bytes to send.
 fn exchange<Data: SideData>(
     connection: &mut ConnectionCommon<Data>,
     mut flight: &[u8],
-) -> Result<Vec<u8>, Failure> {
+) -> Result<Vec<u8>, HandshakeError> {
     while !flight.is_empty() {
         if connection.read_tls(&mut flight)? == 0 {
-            return Err(Failure::Garbled);
+            return Err(HandshakeError::Malformed);
         }
         connection.process_new_packets()?;
     }
-    flushed(connection)
+    take_output(connection)
 }
 
-fn flushed<Data: SideData>(connection: &mut ConnectionCommon<Data>) -> Result<Vec<u8>, Failure> {
-    let mut said = Vec::new();
+fn take_output<Data: SideData>(connection: &mut ConnectionCommon<Data>) -> Result<Vec<u8>, HandshakeError> {
+    let mut output = Vec::new();
     while connection.wants_write() {
-        connection.write_tls(&mut said)?;
+        connection.write_tls(&mut output)?;
     }
-    Ok(said)
+    Ok(output)
 }
 
-/// Says that all is well, where the version wants that said.
-fn say_content<Data: SideData>(connection: &mut ConnectionCommon<Data>) -> Result<Vec<u8>, Failure> {
+/// Returns the success indication to send, or nothing before TLS 1.3.
+fn send_success_indication<Data: SideData>(
+    connection: &mut ConnectionCommon<Data>,
+) -> Result<Vec<u8>, HandshakeError> {
     if connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
         return Ok(Vec::new());
     }
-    connection.writer().write_all(&[CONTENT])?;
-    flushed(connection)
+    connection.writer().write_all(&[SUCCESS_INDICATION])?;
+    take_output(connection)
 }
 
-/// What a handshake that is over has proved (RFC 5216, 2.3; RFC 9190, 2.3).
-fn proven<Data: SideData>(connection: &ConnectionCommon<Data>) -> Result<Proven, Failure> {
+/// Extracts the peer's chain and the MSK from a completed handshake (RFC 5216, 2.3; RFC 9190, 2.3).
+fn handshake_result<Data: SideData>(
+    connection: &ConnectionCommon<Data>,
+) -> Result<Established, HandshakeError> {
     let (label, context): (&[u8], Option<&[u8]>) = match connection.protocol_version() {
         Some(ProtocolVersion::TLSv1_3) => (b"EXPORTER_EAP_TLS_Key_Material", Some(&[EAP_TLS])),
         _ => (b"client EAP encryption", None),
     };
     let material = Secret::from(connection.export_keying_material([0; MATERIAL_LEN], label, context)?);
-    let [key, _] = material.cut([KEY_LEN, MATERIAL_LEN - KEY_LEN]).ok_or(Failure::Internal)?;
-    let shown = connection.peer_certificates().unwrap_or_default();
-    Ok(Proven { chain: chain(shown)?, key })
+    let [key, _] = material.split([KEY_LEN, MATERIAL_LEN - KEY_LEN]).ok_or(HandshakeError::Internal)?;
+    let presented = connection.peer_certificates().unwrap_or_default();
+    Ok(Established { chain: chain(presented)?, key })
 }
 
-/// The first is the other side's own. Of the others those that cannot be read are passed over: they only help to find a path.
-fn chain(shown: &[CertificateDer<'_>]) -> Result<Vec<Certificate>, Failure> {
-    let (own, others) = shown.split_first().ok_or(Failure::NoCertificate)?;
-    let own = Certificate::from_der(own).map_err(|_| Failure::Garbled)?;
+/// Parses the peer's chain. Malformed intermediates are skipped, because they only assist path building.
+fn chain(presented: &[CertificateDer<'_>]) -> Result<Vec<Certificate>, HandshakeError> {
+    let (own, others) = presented.split_first().ok_or(HandshakeError::NoCertificate)?;
+    let own = Certificate::from_der(own).map_err(|_| HandshakeError::Malformed)?;
     let others = others.iter().filter_map(|der| Certificate::from_der(der).ok());
     Ok(std::iter::once(own).chain(others).collect())
 }

@@ -1,16 +1,16 @@
-//! Reads known answers for the tests: those of this crate, and the Wycheproof sets beside the project.
+//! Loads test vectors: those in this crate, and the Wycheproof sets next to the project.
 
 use std::path::Path;
 
 use serde_json::Value;
 
-/// A file of `tests/vectors`.
+/// Loads a file from `tests/vectors`.
 pub(crate) fn known_answers(file: &str) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors").join(file);
     parse(&path)
 }
 
-/// The (group, case) pairs of a Wycheproof file. Where the sets are not there the test says so and passes.
+/// Returns the (group, case) pairs of a Wycheproof file. If the file is missing, prints a notice and returns none.
 pub(crate) fn wycheproof(file: &str) -> Vec<(Value, Value)> {
     let inside = Path::new("shared/vectors/wycheproof").join(file);
     let found = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -18,7 +18,7 @@ pub(crate) fn wycheproof(file: &str) -> Vec<(Value, Value)> {
         .map(|directory| directory.join(&inside))
         .find(|path| path.is_file());
     let Some(path) = found else {
-        println!("SKIPPED {file}: {} is not beside the project", inside.display());
+        println!("SKIPPED {file}: {} not found next to the project", inside.display());
         return Vec::new();
     };
     let mut cases = Vec::new();
@@ -30,7 +30,7 @@ pub(crate) fn wycheproof(file: &str) -> Vec<(Value, Value)> {
     cases
 }
 
-/// The octets of a member in hex.
+/// Decodes a hex member.
 pub(crate) fn octets(value: &Value, member: &str) -> Vec<u8> {
     hex::decode(value[member].as_str().unwrap_or_else(|| panic!("{member} is text"))).unwrap()
 }

@@ -1,15 +1,15 @@
-//! Entry points behind the cryptography, which no fuzzer gets past by itself: a client of ours makes the keys, and the input
-//! is what is said under them.
+//! Fuzz targets for code behind the cryptography, which a fuzzer cannot get past. The test client establishes the keys,
+//! and the input is the plaintext sent under them.
 //!
 //! ```text
-//!   input   | how (1) | length (2) | octets |  again and again
+//!   input   | action (1) | length (2) | octets |  repeated
 //! ```
 
 use crypto::Secret;
 use crypto::cipher::SealKey;
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Arrival, Install, Origin, Replay, Table};
-use ipsec::ike::{Endpoint, Order};
+use ipsec::ike::{Endpoint, SaCommand};
 use ipsec::record::Guard;
 use ipsec::types::{Epoch, Incarnation, MessageId, Millis, Segment};
 use ipsec::wire::{ExchangeType, Header, Message, PayloadType, Payloads};
@@ -17,52 +17,55 @@ use ipsec::wire::{ExchangeType, Header, Message, PayloadType, Payloads};
 use super::gateway::{Gateway, policy};
 use super::world::{World, config};
 
-/// Steps of one input: more find nothing that fewer do not, and take longer.
+/// The maximum steps per input. More steps take longer and find nothing new.
 const STEPS_MAX: usize = 12;
 
 fn steps(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let next = move || {
-        let (&[how, high, low], rest) = data.split_first_chunk()?;
+        let (&[action, high, low], rest) = data.split_first_chunk()?;
         let octets;
         (octets, data) = rest.split_at(rest.len().min(u16::from_be_bytes([high, low]).into()));
-        Some((how, octets))
+        Some((action, octets))
     };
     std::iter::from_fn(next).take(STEPS_MAX)
 }
 
-/// Any payloads in any exchange, from the end of IKE_SA_INIT on, as requests and as answers to ours. Each decision must fit
-/// its record, and there is no record before the client itself has proved who it is (I11).
+/// Sends arbitrary payloads in arbitrary exchanges after IKE_SA_INIT, as requests and as responses. Every decision must
+/// apply to its record, and no record may exist before the client has authenticated (I11).
 pub fn exchanges(data: &[u8]) {
     let mut world = World::new(config(), policy(), 1);
     assert!(world.deliver_to_gateway() && world.deliver_to_client());
-    let (spi_i, spi_r, suite, keys) = world.client.ike_keys().last().expect("IKE_SA_INIT is over");
+    let (spi_i, spi_r, suite, keys) = world.client.ike_keys().last().expect("IKE_SA_INIT is complete");
     let (encr, integ) = keys.sent_by_initiator();
     let key = SealKey::reference(suite.protection, encr.as_bytes(), integ.as_bytes(), 7, &mut world.rng);
-    let mut key = key.expect("lengths that fit");
+    let mut key = key.expect("the key lengths match the suite");
     let (peer, local) = world.client.path();
-    let mut is_stranger = true;
-    for (how, octets) in steps(data) {
+    let mut is_unauthenticated = true;
+    for (action, octets) in steps(data) {
         let record = world.gateway.records.all().into_iter().find(|record| record.spi == spi_r);
         let message_id = record.as_ref().map_or(MessageId(1), |record| record.expected);
         let request =
             |exchange| Header { spi_i, spi_r, exchange, initiator: true, response: false, message_id };
-        let header = match how {
-            0 if std::mem::take(&mut is_stranger) => {
+        let header = match action {
+            0 if std::mem::take(&mut is_unauthenticated) => {
                 world.settle();
                 continue;
             }
             1..=3 => {
                 let child = record.and_then(|record| Some(record.children.first()?.spi_in));
-                let orders =
-                    [None, Some(Order::RekeyIke(spi_r)), child.map(|child| Order::RekeyChild(spi_r, child))];
-                if let Some(order) = orders[usize::from(how) - 1] {
-                    world.gateway.with(world.now, |endpoint, ctx| endpoint.order(order, ctx));
+                let commands = [
+                    None,
+                    Some(SaCommand::RekeyIke(spi_r)),
+                    child.map(|child| SaCommand::RekeyChild(spi_r, child)),
+                ];
+                if let Some(command) = commands[usize::from(action) - 1] {
+                    world.gateway.with(world.now, |endpoint, ctx| endpoint.command(command, ctx));
                 }
                 world.pass(1_000 * octets.len() as u64);
                 continue;
             }
-            4 => match world.to_client.pop_back().and_then(|asked| Header::peek(&asked.octets)) {
-                Some(asked) => Header { initiator: true, response: true, ..asked },
+            4 => match world.to_client.pop_back().and_then(|sent| Header::peek(&sent.octets)) {
+                Some(sent) => Header { initiator: true, response: true, ..sent },
                 None => continue,
             },
             exchange => request(ExchangeType(exchange)),
@@ -70,25 +73,25 @@ pub fn exchanges(data: &[u8]) {
         let Some((&first, chain)) = octets.split_first() else { continue };
         let Ok(payloads) = Payloads::parse(PayloadType(first), chain) else { continue };
         let Ok(octets) = Message { header, payloads, encrypted: None }.seal(&mut key) else { continue };
-        let said = world.gateway.handle(&Datagram::new(local, peer, octets), world.now);
-        world.to_client.extend(said);
-        assert!(!is_stranger || world.gateway.records.all().is_empty());
+        let responses = world.gateway.handle(&Datagram::new(local, peer, octets), world.now);
+        world.to_client.extend(responses);
+        assert!(!is_unauthenticated || world.gateway.records.all().is_empty());
     }
 }
 
-/// The half-open IKE SAs that another node hands over: what is taken up can be handed on.
+/// Imports arbitrary half-open IKE SA state from another node. Imported state must survive another export and import.
 pub fn handover(data: &[u8]) {
     let guard = Guard { segment: Segment(0), epoch: Epoch(2), incarnation: Incarnation(9) };
     Gateway::new(policy(), 1).with(Millis(60_000), |_, ctx| {
         let (mut one, mut next) = (Endpoint::new(guard, ctx), Endpoint::new(guard, ctx));
         let _ = one.import(&Secret::from_slice(data), 0, ctx);
-        next.import(&one.export(ctx), 0, ctx).expect("what one engine writes another reads");
+        next.import(&one.export(ctx), 0, ctx).expect("exported state can be imported");
         assert_eq!(one.half_open(), next.half_open());
     });
 }
 
-/// Any inner packets of a client. None comes in from another address than its own (I8) or twice (I7), and a forged one before
-/// it, with a higher number, moves no window (S14).
+/// Sends arbitrary inner packets from a client. None may be accepted with a foreign source address (I8) or twice (I7),
+/// and a preceding forgery with a higher sequence number must not move the window (S14).
 pub fn inbound(data: &[u8]) {
     let mut world = World::up(config(), policy());
     let record = world.established().remove(0);
@@ -96,7 +99,7 @@ pub fn inbound(data: &[u8]) {
     let (mut table, replay, stats) = (Table::new(), Replay::Fresh, Default::default());
     table.serve(ike.segment(), Epoch(1)).expect("the first epoch");
     let install = Install { ike, child, path, rekey_octets: 0, path_mtu: 1_500, replay, stats };
-    table.install(install, &mut world.rng).expect("a child of this segment");
+    table.install(install, &mut world.rng).expect("the Child SA is in this segment");
     let mut sources = |mut packet: Vec<u8>, tos: u8| {
         let arrivals = [Arrival { range: 0..packet.len(), peer: path.peer, tos }];
         let (origin, mut sources) = (Origin { local: path.local, udp: true }, Vec::new());

@@ -1,8 +1,8 @@
-//! The entry points of `ipsec::wire` as a fuzzer sees them: octets in, no panic, and what was understood comes out
-//! of `emit` and `parse` unchanged.
+//! Fuzz targets for `ipsec::wire`. No input may cause a panic, and anything that parses must round-trip through `emit`
+//! and `parse`.
 //!
-//! `cargo fuzz-all` gives each to a fuzzer; the test `fuzz_corpus` runs all of them over the corpus that is kept here. What
-//! lies behind the parsers and remembers is in `engine.rs`.
+//! `cargo fuzz-all` fuzzes each target; the `fuzz_corpus` test replays the stored corpus. Targets for the stateful code
+//! behind the parsers are in `engine.rs`.
 
 #[path = "engine.rs"]
 mod engine;
@@ -18,20 +18,20 @@ use std::sync::{Arc, LazyLock};
 
 use crypto::Secret;
 use crypto::certificate::{
-    Authorities, Certificate, Credential, RevocationList, Revocations, name_text, same_name,
+    Certificate, Credential, RevocationList, Revocations, TrustStore, name_text, same_name,
 };
 use crypto::cipher::{Cipher, Integ, OpenKey, Protection, SealKey};
 use crypto::hash::{hmac_md5, md5};
 use crypto::rng::SeededRng;
 use crypto::signature::{Scheme, SigningKey};
 use crypto::tls::Server;
-use ipsec::limits::GATHERED_LEN_MAX;
+use ipsec::limits::REASSEMBLED_LEN_MAX;
 use ipsec::policy::Identity;
-use ipsec::radius::{Access, Answer, Caller, Cause, Demand};
+use ipsec::radius::{Access, AccessResponse, Cause, DynamicRequest, SessionInfo};
 use ipsec::types::{MessageId, Spi};
 use ipsec::wire::*;
 
-/// A name, and what takes the octets.
+/// A target's name and function.
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
@@ -54,7 +54,7 @@ pub const ALL: [EntryPoint; 16] = [
     ("inbound", engine::inbound),
 ];
 
-/// A UDP datagram on either port: what it is, and its IKE message when it is one.
+/// Classifies a UDP datagram on both ports, and parses it if it is an IKE message.
 pub fn datagram(data: &[u8]) {
     for port in [Port::Ike, Port::NatT] {
         match classify(port, data) {
@@ -66,7 +66,7 @@ pub fn datagram(data: &[u8]) {
     }
 }
 
-/// An IKE message; an encrypted one is opened with a key that is certainly the wrong one.
+/// Parses an IKE message. An encrypted one is opened with a wrong key, which must fail.
 pub fn message(data: &[u8]) {
     let _ = Header::peek(data);
     match Message::parse(data) {
@@ -85,8 +85,8 @@ pub fn message(data: &[u8]) {
     }
 }
 
-/// The inside of SK as a peer with the right key can send it: the first octet is the type of the first payload, the
-/// rest what was encrypted. It goes through seal and open, so padding is the sender's choice too.
+/// Parses the plaintext of SK, as a peer with the right key can send it. The first octet is the type of the first
+/// payload. The rest is sealed and opened, so the input also controls the padding.
 pub fn chain(data: &[u8]) {
     let Some((&first, plain)) = data.split_first() else { return };
     let first = PayloadType(first);
@@ -118,11 +118,11 @@ pub fn sa(data: &[u8]) {
     if let Some(Payload::Sa(sa)) = payload(PayloadType::SA, data) {
         for proposal in &sa.proposals {
             let _ = (proposal.child_spi(), proposal.ike_spi());
-            let answer = Sa::answer(proposal.clone());
+            let answer = Sa::response(proposal.clone());
             let choice = [TransformType::ENCR, TransformType::PRF, TransformType::INTEG, TransformType::KE]
                 .iter()
                 .any(|&kind| proposal.of(kind).count() > 1);
-            assert!(!(choice && answer.answers(&sa)), "an answer leaves no choice");
+            assert!(!(choice && answer.matches_offer(&sa)), "a response has one transform per type");
             for transform in &proposal.transforms {
                 let _ = (transform.as_cipher(), transform.as_prf(), transform.as_integ());
                 let _ = (transform.as_group(), transform.as_esn(), transform.is_none());
@@ -161,11 +161,11 @@ pub const SMALL_PAYLOADS: [PayloadType; 10] = [
     PayloadType::VENDOR,
 ];
 
-/// The first octet says which of the small payloads.
+/// Parses one of `SMALL_PAYLOADS`, selected by the first octet.
 pub fn notify_delete(data: &[u8]) {
     let Some((&which, body)) = data.split_first() else { return };
-    let understood = payload(SMALL_PAYLOADS[usize::from(which) % SMALL_PAYLOADS.len()], body);
-    match understood {
+    let parsed = payload(SMALL_PAYLOADS[usize::from(which) % SMALL_PAYLOADS.len()], body);
+    match parsed {
         Some(Payload::Notify(notify)) => {
             let _ = (notify.child_spi(), notify.group(), notify.kind.to_string());
         }
@@ -200,51 +200,57 @@ pub fn notify_delete(data: &[u8]) {
     }
 }
 
-/// An ESP packet from outside, and the inside of one from a peer with the right key.
+/// Parses the input as an ESP packet and as decrypted ESP plaintext.
 pub fn esp(data: &[u8]) {
     if let Ok(packet) = ipsec::wire::esp::Packet::new(data) {
         let _ = (packet.spi(), packet.seq_low());
     }
-    if let Some(inside) = ipsec::wire::esp::Inside::of(data) {
+    if let Some(inside) = ipsec::wire::esp::ParsedTrailer::parse(data) {
         assert!(inside.len + 2 <= data.len());
     }
 }
 
-/// What a stranger sends to where an answer of a RADIUS server is awaited; and the same as code and attributes of the server
-/// itself, with the proofs that only it can make.
+/// Treats the input as an unauthenticated RADIUS packet, and then as the code and attributes of a correctly
+/// authenticated one.
 pub fn radius(data: &[u8]) {
     let secret = Secret::from([7; 16]);
     let (here, user) = ([192, 0, 2, 1].into(), b"anna".to_vec());
-    let caller =
-        Caller { session: Spi(7), user, gateway: "gw".into(), address: None, called: here, calling: here };
-    let access = Access { caller, eap: vec![2, 7, 0, 5, 1], state: None };
-    let request = access.request(7, [9; 16], &secret).expect("a short question");
-    assert!(request.open(data).is_err(), "an answer without the secret");
-    assert!(Demand::open(data, &secret).is_err(), "a request without the secret");
+    let session = SessionInfo {
+        session: Spi(7),
+        user,
+        gateway: "gw".into(),
+        address: None,
+        called: here,
+        calling: here,
+    };
+    let access = Access { session, eap: vec![2, 7, 0, 5, 1], state: None };
+    let request = access.request(7, [9; 16], &secret).expect("the request fits into a packet");
+    assert!(request.open(data).is_err(), "a response forged without the secret was accepted");
+    assert!(DynamicRequest::open(data, &secret).is_err(), "a request forged without the secret was accepted");
     let Some((&code, attributes)) = data.split_first() else { return };
     let Ok(length) = u16::try_from(38 + attributes.len()) else { return };
     let head = [&[code, 7][..], &length.to_be_bytes(), &[9; 16]].concat();
     let signature = hmac_md5(secret.as_bytes(), &[&head, &[80, 18], &[0; 16], attributes]);
     let mut octets = [&head, &[80, 18][..], &signature, attributes].concat();
-    let proof = md5(&[&octets, secret.as_bytes()]);
-    octets[4..20].copy_from_slice(&proof);
-    demand([code, 7], attributes, &secret);
+    let authenticator = md5(&[&octets, secret.as_bytes()]);
+    octets[4..20].copy_from_slice(&authenticator);
+    dynamic_authorization([code, 7], attributes, &secret);
     let Ok(reply) = request.open(&octets) else { return };
-    match Answer::from(&reply) {
-        Answer::Challenge { eap, .. } => {
+    match AccessResponse::from(&reply) {
+        AccessResponse::Challenge { eap, .. } => {
             let _ = Eap::parse(&eap);
         }
-        Answer::Accept(accept) => assert!(accept.key.is_none_or(|key| key.len() >= 64)),
-        Answer::Reject => {}
+        AccessResponse::Accept(accept) => assert!(accept.key.is_none_or(|key| key.len() >= 64)),
+        AccessResponse::Reject => {}
     }
 }
 
-/// What a stranger says within EAP-TLS, as a whole flight to a gateway that has heard nothing of it yet.
+/// Treats the input as the first EAP-TLS flight of an unauthenticated peer.
 pub fn eap_tls(data: &[u8]) {
-    let Ok(piece) = eap_tls::Fragment::parse(data) else { return };
-    assert_eq!(eap_tls::Fragment::parse(&piece.emit()).as_ref(), Ok(&piece));
+    let Ok(fragment) = eap_tls::Fragment::parse(data) else { return };
+    assert_eq!(eap_tls::Fragment::parse(&fragment.emit()).as_ref(), Ok(&fragment));
     static GATEWAY: LazyLock<Arc<Credential>> = LazyLock::new(|| {
-        // The certificate of a payload; that the key is another one is for clients to find out.
+        // Reuses a certificate from the corpus. The key does not match it, which only a client would notice.
         let payload = include_bytes!("corpus/notify_delete/certificate");
         let chain = vec![Certificate::from_der(&payload[2..]).expect("a certificate")];
         let sevens = "MC4CAQAwBQYDK2VwBCIEIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH";
@@ -252,48 +258,49 @@ pub fn eap_tls(data: &[u8]) {
         Arc::new(Credential {
             chain,
             key: SigningKey::from_pem(pem.as_bytes()).expect("a key"),
-            above: Vec::new(),
+            ca_key_hashes: Vec::new(),
         })
     });
     let mut server = Server::new(&mut SeededRng::new(1));
-    if let Ok(heard) = server.hear(piece.data, &GATEWAY, &Authorities::default()) {
-        assert!(heard.proven.is_none(), "nobody is proven by one flight");
+    if let Ok(output) = server.process(fragment.data, &GATEWAY, &TrustStore::default()) {
+        assert!(output.established.is_none(), "one flight must not authenticate a peer");
     }
 }
 
-/// What a server has where a revocation list should be; and the same as what the authority itself has signed.
+/// Parses the input as a downloaded CRL, and as the content of one that the CA has signed.
 pub fn crl(data: &[u8]) {
-    let own = Certificate::from_pem(AUTHORITY).expect("a certificate of ours");
+    let own = Certificate::from_pem(CA_PEM).expect("the test CA's certificate");
     for octets in [data, &signed(data)] {
         let _ = RevocationList::issuers_of(octets);
         let revocations = Revocations::default();
-        for list in RevocationList::all_of(octets, &own).unwrap_or_default() {
-            assert!(!list.is_newer_than(&list), "it is as old as itself");
+        for list in RevocationList::parse_all(octets, &own).unwrap_or_default() {
+            assert!(!list.is_newer_than(&list), "a CRL is not newer than itself");
             revocations.put(list.into());
         }
     }
 }
 
-/// What a peer shows as its certificate; and the same as what an authority has signed, so that there is a path to look at.
+/// Parses the input as a peer's certificate, and as the content of one that the CA has signed, to exercise path
+/// validation.
 pub fn certificate(data: &[u8]) {
-    let mut authorities = Authorities::default();
-    let now = authorities.add(AUTHORITY).expect("a certificate of ours")[0].valid.0 as u64;
+    let mut authorities = TrustStore::default();
+    let now = authorities.add(CA_PEM).expect("the test CA's certificate")[0].valid.0 as u64;
     for octets in [data, &signed(data)] {
         let Ok(certificate) = Certificate::from_der(octets) else { continue };
         Identity::all_of(&certificate).iter().for_each(|identity| drop(identity.to_string()));
         if let Ok(path) = authorities.verify(&[certificate.clone(), certificate], &[], now) {
-            assert_eq!(authorities.still_hold(&path, now), Ok(()));
+            assert_eq!(authorities.revalidate(&path, now), Ok(()));
         }
     }
 }
 
-const AUTHORITY: &[u8] = include_bytes!("authority.pem");
+const CA_PEM: &[u8] = include_bytes!("authority.pem");
 
-/// A certificate or a list with this content, in DER.
+/// Signs `content` with the CA's key and returns the DER certificate or CRL.
 fn signed(content: &[u8]) -> Vec<u8> {
     const ED25519: [u8; 7] = [0x30, 5, 6, 3, 0x2b, 0x65, 0x70];
-    let key = SigningKey::from_pem(AUTHORITY).expect("its key");
-    let signature = key.sign(Scheme::Ed25519, content).expect("a key for that");
+    let key = SigningKey::from_pem(CA_PEM).expect("the test CA's key");
+    let signature = key.sign(Scheme::Ed25519, content).expect("an Ed25519 key");
     let whole = [content, &ED25519, &[3, 65, 0], &signature].concat();
     let mut length: Vec<u8> = whole.len().to_be_bytes().into_iter().skip_while(|octet| *octet == 0).collect();
     if whole.len() >= 128 {
@@ -302,20 +309,23 @@ fn signed(content: &[u8]) -> Vec<u8> {
     [&[0x30], &length[..], &whole].concat()
 }
 
-/// Fragments of a peer with the right key, five octets each: number, total, and an eighth of the length. What comes out is
-/// the first copy of each piece of one cut, in order.
+/// Reassembles authenticated fragments. Each takes five octets of input: number, total, and length divided by 8. The
+/// result must be the first copy of each fragment of one fragmentation, in order.
 pub fn fragments(data: &[u8]) {
     let (mut gathering, mut pieces) = (None, BTreeMap::new());
-    for (place, told) in data.as_chunks::<5>().0.iter().enumerate() {
-        let Ok(fragment) = Fragment::parse(PayloadType::NONE, told) else { continue };
-        let gathering = gathering.get_or_insert_with(|| Gathering::new(fragment));
-        if !gathering.wants(fragment) {
+    for (index, header) in data.as_chunks::<5>().0.iter().enumerate() {
+        let Ok(fragment) = Fragment::parse(PayloadType::NONE, header) else { continue };
+        let gathering = gathering.get_or_insert_with(|| Reassembly::new(fragment));
+        if !gathering.accepts(fragment) {
             continue;
         }
-        let piece = vec![place as u8; 8 * usize::from(told[4])];
-        assert!(pieces.insert((fragment.total, fragment.number), piece.clone()).is_none(), "twice");
-        match gathering.take(fragment, PayloadType::NONE, piece) {
-            Ok(None) => assert!(gathering.cost() < GATHERED_LEN_MAX + 2_048),
+        let piece = vec![index as u8; 8 * usize::from(header[4])];
+        assert!(
+            pieces.insert((fragment.total, fragment.number), piece.clone()).is_none(),
+            "duplicate fragment accepted"
+        );
+        match gathering.insert(fragment, PayloadType::NONE, piece) {
+            Ok(None) => assert!(gathering.cost() < REASSEMBLED_LEN_MAX + 2_048),
             Ok(Some((_, whole))) => {
                 let cut = (1..=fragment.total).flat_map(|number| &pieces[&(fragment.total, number)]);
                 return assert!(whole.iter().eq(cut));
@@ -325,14 +335,16 @@ pub fn fragments(data: &[u8]) {
     }
 }
 
-/// The same as a request that a server makes by itself.
-fn demand(head: [u8; 2], attributes: &[u8], secret: &Secret) {
+/// Parses the attributes as a dynamic authorization request from the server.
+fn dynamic_authorization(head: [u8; 2], attributes: &[u8], secret: &Secret) {
     let Ok(length) = u16::try_from(20 + attributes.len()) else { return };
     let head = [&head[..], &length.to_be_bytes()].concat();
-    let proof = md5(&[&head, &[0; 16], attributes, secret.as_bytes()]);
-    let Ok(demand) = Demand::open(&[&head, &proof[..], attributes].concat(), secret) else { return };
-    // What goes back may leave no room for our own part.
-    if let Ok(answer) = demand.answer(Err(Cause::SessionNotFound)) {
+    let authenticator = md5(&[&head, &[0; 16], attributes, secret.as_bytes()]);
+    let Ok(demand) = DynamicRequest::open(&[&head, &authenticator[..], attributes].concat(), secret) else {
+        return;
+    };
+    // The echoed attributes may leave no room for ours.
+    if let Ok(answer) = demand.respond(Err(Cause::SessionNotFound)) {
         assert_eq!(answer[1], 7);
     }
 }
@@ -346,19 +358,19 @@ const HEADER: Header = Header {
     message_id: MessageId(3),
 };
 
-/// One payload, which must come out of `emit` and `parse` as it was.
+/// Parses one payload and checks that it round-trips.
 fn payload(kind: PayloadType, body: &[u8]) -> Option<Payload> {
-    let understood = Payload::parse(kind, body).ok()?.expect("a type that we know");
+    let parsed = Payload::parse(kind, body).ok()?.expect("a known payload type");
     let mut out = Vec::new();
-    understood.emit_body(&mut out);
-    assert_eq!(Payload::parse(kind, &out), Ok(Some(understood.clone())));
-    Some(understood)
+    parsed.emit_body(&mut out);
+    assert_eq!(Payload::parse(kind, &out), Ok(Some(parsed.clone())));
+    Some(parsed)
 }
 
 fn keys() -> [(SealKey, OpenKey); 2] {
     let suites = [(Cipher::AesGcm128, None), (Cipher::AesCbc128, Some(Integ::HmacSha256_128))];
     suites.map(|(cipher, integ)| {
-        let protection = Protection::new(cipher, integ).expect("a pair that fits");
+        let protection = Protection::new(cipher, integ).expect("a valid cipher and integrity pair");
         let (encr, integ) = (vec![1; protection.encr_key_len()], vec![2; protection.integ_key_len()]);
         let seal = SealKey::reference(protection, &encr, &integ, 1, &mut SeededRng::new(1));
         let open = OpenKey::reference(protection, &encr, &integ);
@@ -366,7 +378,7 @@ fn keys() -> [(SealKey, OpenKey); 2] {
     })
 }
 
-/// `plain` with whatever it ends in, where an honest sender has padding and its length.
+/// Seals `plain` without padding, so that its last octets are read as the padding and pad length.
 fn sealed_as_is(first: PayloadType, plain: &[u8], key: &mut SealKey) -> Vec<u8> {
     let protection = key.protection();
     let len = 4 + protection.iv_len() + plain.len() + protection.icv_len();
@@ -379,6 +391,6 @@ fn sealed_as_is(first: PayloadType, plain: &[u8], key: &mut SealKey) -> Vec<u8> 
     octets.resize(octets.len() + protection.icv_len(), 0);
     let total = octets.len() as u32;
     octets[24..28].copy_from_slice(&total.to_be_bytes());
-    key.seal(None, &mut octets, 32).expect("room for all its parts");
+    key.seal(None, &mut octets, 32).expect("the buffer has room for IV and ICV");
     octets
 }

@@ -1,8 +1,8 @@
-//! Runs entry points over the corpora that are kept beside them, without a fuzzer: what the ordinary tests of each crate
-//! with fuzz targets do.
+//! Replays the stored corpora through their entry points, without a fuzzer. The ordinary tests of each crate with fuzz
+//! targets use it.
 //!
-//! Each input comes as it is, and then changed in some places, the same ones in every run. `PONTOON_MUTANTS=100000` makes so
-//! many of each where no fuzzer can be built; one that panics is printed, to be kept in the corpus.
+//! Each input runs unchanged and with deterministic mutations. Where no fuzzer can be built, `PONTOON_MUTANTS=100000`
+//! raises the number of mutations per input. An input that panics is printed, so that it can be added to the corpus.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
@@ -12,10 +12,10 @@ use crypto::rng::{Rng, SeededRng};
 /// Mutants of each input in an ordinary run.
 const MUTANTS: u64 = 50;
 
-/// The name of a target and its corpus, and what takes the octets.
+/// The name of a target and its corpus, and the target's function.
 type EntryPoint = (&'static str, fn(&[u8]));
 
-/// Gives each entry point its own corpus, and short and uniform octets. `fuzz` is the folder with `corpus` in it.
+/// Runs each entry point on its corpus and on short uniform inputs. `fuzz` is the directory that contains `corpus`.
 pub fn all(fuzz: &Path, entries: &[EntryPoint]) {
     let mutants = std::env::var("PONTOON_MUTANTS").ok().and_then(|it| it.parse().ok()).unwrap_or(MUTANTS);
     for &(name, run) in entries {
@@ -45,7 +45,8 @@ fn inputs(corpus: &Path) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).expect("octets")).collect()
 }
 
-/// One to four changes: an octet, a bit, a piece removed or repeated, a piece of another input.
+/// Applies one to four mutations: replace a byte, flip a bit, remove or repeat a range, or splice in part of another
+/// input.
 fn mutant(input: &[u8], corpus: &[Vec<u8>], rng: &mut SeededRng) -> Vec<u8> {
     let mut octets = input.to_vec();
     let mut below = |end: usize| (rng.u64() % end.max(1) as u64) as usize;

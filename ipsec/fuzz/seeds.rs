@@ -10,7 +10,7 @@ use crate::entry::SMALL_PAYLOADS;
 /// The target, the name of the file, and the input.
 type Seed = (&'static str, &'static str, Vec<u8>);
 
-/// Every seed.
+/// Returns all seeds.
 pub fn all() -> Vec<Seed> {
     let single = cases::payloads().into_iter().map(|(name, _)| (name, cases::message(&[name]).emit()));
     let whole: Vec<_> = cases::messages().into_iter().map(|(name, octets, _)| (name, octets)).collect();
@@ -31,7 +31,7 @@ pub fn all() -> Vec<Seed> {
     seeds
 }
 
-/// The target for a message's only payload, and the input for it.
+/// Returns the target and input for a message with a single payload.
 fn only_payload(kind: PayloadType, message: &[u8]) -> Option<(&'static str, Vec<u8>)> {
     let body = message.get(BODY_AT..).filter(|_| message[IKE_HEADER_LEN] == PayloadType::NONE.0)?;
     Some(match kind {

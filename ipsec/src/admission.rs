@@ -1,16 +1,16 @@
-//! Decides whether a configuration still admits an established IKE SA and its children.
+//! Decides whether a configuration still admits an established IKE SA and its Child SAs.
 //!
 //! The result depends only on the record, the configuration and the time, so it is the same after a rekey, a takeover
-//! or a restart. The packet path, the engine's Deletes and the counts of `config diff` all use it.
+//! or a restart. The datapath, the engine's Deletes and the counts of `config diff` all use it.
 //!
 //! Proposals, lifetimes, the gateway's own certificate and the value of a secret do not affect admission.
 
 use std::net::IpAddr;
 
-use crypto::certificate::Distrust;
+use crypto::certificate::ChainError;
 
 use crate::policy::{Auth, Connection, Gateway, SecretKind, Selector};
-use crate::record::{ChildPhase, ChildRecord, IkeRecord, Phase, UsedSecret, Why};
+use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, UsedSecret};
 use crate::types::{ChildSpi, Millis};
 
 /// Why a configuration does not admit an IKE SA.
@@ -22,21 +22,21 @@ pub enum Denial {
     Method,
     Secret,
     Lease,
-    Certificate(Distrust),
+    Certificate(ChainError),
     Children,
 }
 
 impl Denial {
-    /// The reason as records store it.
-    pub fn why(self) -> Why {
+    /// Returns the reason that is stored in records.
+    pub fn why(self) -> CloseReason {
         match self {
-            Denial::Certificate(Distrust::Revoked) => Why::Revoked,
-            Denial::Certificate(_) => Why::Distrusted,
-            _ => Why::Unconfigured,
+            Denial::Certificate(ChainError::Revoked) => CloseReason::Revoked,
+            Denial::Certificate(_) => CloseReason::Distrusted,
+            _ => CloseReason::Unconfigured,
         }
     }
 
-    /// The reason for the log.
+    /// Returns the reason for log messages.
     pub fn text(self) -> &'static str {
         match self {
             Denial::Connection => "the connection was removed",
@@ -51,15 +51,15 @@ impl Denial {
     }
 }
 
-/// What has to be deleted for an IKE SA to comply with a configuration.
+/// The SAs to delete so that an IKE SA complies with a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deletion {
     Ike(Denial),
-    /// Some of its children. A rekey cannot narrow a child, so it is deleted (RFC 7296, 2.9.2).
+    /// Some of its Child SAs. A rekey cannot narrow a Child SA, so it is deleted (RFC 7296, 2.9.2).
     Children(Vec<ChildSpi>),
 }
 
-/// What `gateway` requires to be deleted of `record`, if anything. An IKE SA that would lose all its children is
+/// Returns the SAs of `record` that `gateway` no longer admits, if any. An IKE SA that would lose all its Child SAs is
 /// deleted as a whole, because most clients reconnect only then.
 pub fn deletion(gateway: &Gateway, record: &IkeRecord, utc: Millis) -> Option<Deletion> {
     if record.phase != Phase::Established {
@@ -79,7 +79,7 @@ pub fn deletion(gateway: &Gateway, record: &IkeRecord, utc: Millis) -> Option<De
     }
 }
 
-/// The connection of `gateway` that admits the peer of `record`. Children are checked by [`restricted`].
+/// Returns the connection of `gateway` that admits the peer of `record`. Child SAs are checked by [`restricted`].
 pub fn admit<'a>(gateway: &'a Gateway, record: &IkeRecord, utc: Millis) -> Result<&'a Connection, Denial> {
     let connection = gateway.connection(&record.connection).ok_or(Denial::Connection)?;
     check_peer(connection, record)?;
@@ -91,7 +91,7 @@ pub fn admit<'a>(gateway: &'a Gateway, record: &IkeRecord, utc: Millis) -> Resul
     record.inner_addresses.iter().all(leasable).then_some(connection).ok_or(Denial::Lease)
 }
 
-/// The local and remote selectors that remain of `child` under `connection`; `None` if all of it is admitted.
+/// Returns the local and remote selectors of `child` that `connection` still admits, or `None` if it admits all.
 pub fn restricted(
     connection: &Connection,
     record: &IkeRecord,
@@ -112,11 +112,11 @@ pub fn restricted(
     Some((common(&child.local_ts, &policy.local_ts), common(&child.remote_ts, remote)))
 }
 
-/// True if `record` was authenticated with a secret of `old` to which `new` gives another value.
+/// Returns true if `record` was authenticated with a secret of `old` whose value differs in `new`.
 pub fn uses_replaced_secret(old: &Gateway, new: &Gateway, record: &IkeRecord) -> bool {
     let inferred = || {
         let Some(connection) = old.connection(&record.connection) else { return Vec::new() };
-        let ppk_id = connection.ppk.named().filter(|_| connection.ppk.required);
+        let ppk_id = connection.ppk.initiator_id().filter(|_| connection.ppk.required);
         secrets_for(old, connection, record, ppk_id)
     };
     let used = if record.secrets.is_empty() { inferred() } else { record.secrets.clone() };
@@ -126,7 +126,7 @@ pub fn uses_replaced_secret(old: &Gateway, new: &Gateway, record: &IkeRecord) ->
     })
 }
 
-/// The secrets of `gateway` with which the peer of `record` authenticates on `connection`.
+/// Returns the secrets of `gateway` with which the peer of `record` authenticates on `connection`.
 pub(crate) fn secrets_for(
     gateway: &Gateway,
     connection: &Connection,
@@ -138,7 +138,7 @@ pub(crate) fn secrets_for(
     wanted.filter_map(|(kind, id)| UsedSecret::select(gateway, kind, &record.peer_id, id)).collect()
 }
 
-/// The remote selectors of a child without `remote_ts`: the leased addresses, or else the peer's outer address.
+/// Returns the remote selectors of a child without `remote_ts`: the leased addresses, or else the peer's outer address.
 pub(crate) fn dynamic(record: &IkeRecord, inner_addresses: &[IpAddr]) -> Vec<Selector> {
     if inner_addresses.is_empty() {
         vec![Selector::host(record.path.peer.ip().to_canonical())]
@@ -167,7 +167,7 @@ fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial>
 fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Result<(), Denial> {
     match (&connection.remote_auth, &record.certified, &record.session) {
         (Auth::Certificate(authorities) | Auth::Tls(authorities), Some(path), _) => {
-            authorities.still_hold(path, utc.0 / 1_000).map_err(Denial::Certificate)
+            authorities.revalidate(path, utc.0 / 1_000).map_err(Denial::Certificate)
         }
         (Auth::Radius(radius), _, Some(session)) if session.radius == radius.name => Ok(()),
         // The new IKE SA of a rekey collision gets the session only together with the children.
@@ -197,7 +197,7 @@ fn check_secrets(gateway: &Gateway, connection: &Connection, record: &IkeRecord)
     (selectable && has_ppk && record.secrets.iter().all(remains)).then_some(()).ok_or(Denial::Secret)
 }
 
-/// The kind of secret that `connection` looks up by the peer's identity.
+/// Returns the kind of secret that `connection` looks up by the peer's identity.
 fn secret_kind(connection: &Connection) -> Option<SecretKind> {
     match (&connection.local_auth, &connection.remote_auth) {
         (_, Auth::Eap) => Some(SecretKind::Password),
@@ -206,7 +206,7 @@ fn secret_kind(connection: &Connection) -> Option<SecretKind> {
     }
 }
 
-/// True if the address ranges of `allowed` together contain `selector`, each with all its protocols and ports.
+/// Returns true if the address ranges of `allowed` together contain `selector`, each with all its protocols and ports.
 fn is_covered(selector: &Selector, allowed: &[Selector]) -> bool {
     if allowed.contains(selector) {
         return true;

@@ -1,13 +1,13 @@
-//! A UDP datagram with IKE in it, as the engine sees it: two endpoints and the octets.
+//! An IKE datagram as the engine sees it: two endpoints and the message.
 //!
-//! The octets start at the IKE header. The non-ESP marker of port 4500 (RFC 3948, 2.2) belongs to the transport:
-//! whoever owns the sockets removes it on the way in and adds it on the way out, by the local port.
+//! The message starts at the IKE header. The non-ESP marker of port 4500 (RFC 3948, 2.2) belongs to the transport: the
+//! socket layer strips and adds it according to the local port.
 
 use std::net::SocketAddr;
 
 use crate::wire;
 
-/// One IKE message between `local` (an address of ours) and `peer`, in either direction.
+/// One IKE message between `local` and `peer`, in either direction.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Datagram {
     pub local: SocketAddr,
@@ -21,23 +21,23 @@ impl Datagram {
         Datagram { local, peer, octets }
     }
 
-    /// A datagram that goes back where this one came from.
+    /// Returns a datagram addressed to this one's sender.
     pub fn reply(&self, octets: Vec<u8>) -> Datagram {
         Datagram { local: self.local, peer: self.peer, octets }
     }
 
-    /// The same for what may be several messages, one behind the other: the fragments of one.
+    /// Like `reply`, with one datagram for each concatenated fragment in `octets`.
     pub fn replies(&self, octets: &[u8]) -> Vec<Datagram> {
-        Datagram::each(self.local, self.peer, octets)
+        Datagram::split(self.local, self.peer, octets)
     }
 
-    /// A datagram for each of the messages in `octets`.
-    pub fn each(local: SocketAddr, peer: SocketAddr, octets: &[u8]) -> Vec<Datagram> {
-        wire::each(octets).map(|message| Datagram::new(local, peer, message.to_vec())).collect()
+    /// Returns one datagram for each message in `octets`.
+    pub fn split(local: SocketAddr, peer: SocketAddr, octets: &[u8]) -> Vec<Datagram> {
+        wire::split_messages(octets).map(|message| Datagram::new(local, peer, message.to_vec())).collect()
     }
 }
 
-/// Messages are long and mostly ciphertext: their length is what helps.
+/// Prints only the length, because messages are long and mostly ciphertext.
 impl std::fmt::Debug for Datagram {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Datagram({} <-> {}, {} octets)", self.local, self.peer, self.octets.len())

@@ -1,21 +1,21 @@
 //! The IPsec protocol as sans-IO state machines.
 //!
-//! Bytes come in, decisions come out; there is no socket, no clock and no randomness of its own in this crate.
-//! Who calls it brings the time, a random source and a view of the replicated state.
+//! This crate turns input bytes into decisions. It has no sockets, clock or randomness of its own: the caller supplies
+//! the time, a random source and a view of the replicated state.
 //!
 //! ```text
-//!   wire    bytes <-> meaning: IKEv2 payloads, ESP headers, classification of a datagram
-//!   record  what is replicated: an IKE SA with its children, and the only code that changes it
+//!   wire       parsing and encoding: IKEv2 payloads, ESP headers, datagram classification
+//!   record     the replicated state of an IKE SA and its Child SAs, and the only code that changes it
 //!   admission  whether a configuration still admits an established SA
-//!   ike     decides: looks at a record and an input, returns a `Decision`; changes nothing
-//!   radius  what a company's servers are asked and told, as octets
-//!   esp     packets: numbers, windows, selectors, encapsulation
-//!   mutants what a build for tests can leave out, to see that a test notices
-//!   tiny    what it can make small, to see it run out
+//!   ike        the IKE engine: takes a record and an input, returns a `Decision`; changes nothing
+//!   radius     RADIUS packets: authentication, accounting, dynamic authorization
+//!   esp        packet processing: sequence numbers, windows, selectors, encapsulation
+//!   mutants    faults that a test build can inject, to check that the tests detect them
+//!   tiny       limits that a test build can shrink, so that they are reached quickly
 //! ```
 //!
-//! The caller's contract: one input, then commit the decision's change, then open and send its replies, then the
-//! next input for that SA.
+//! For each SA, the caller must process one input, commit the decision's change, then open and send its replies, and
+//! only then process the next input.
 #![forbid(unsafe_code)]
 
 pub mod admission;

@@ -1,68 +1,68 @@
-//! Rules of the protocol that a build for tests can leave out, one at a time, to see that somebody notices.
+//! Faults that a test build can inject, one at a time, to check that the tests detect them.
 //!
-//! Only with the feature `mutants`, and only the one whose number `PONTOON_MUTANT` has. Without the feature `lives` is
-//! false at compile time, and nothing of this is in the program. Who has to notice which one stands in
-//! `testbed/src/mutants.rs`.
+//! Requires the feature `mutants`; `PONTOON_MUTANT` selects a fault by number. Without the feature, `is_injected` is false at
+//! compile time and the faults are not in the binary. `testbed/src/tools/mutants.rs` lists the test that must detect
+//! each one.
 
 /// Whether this build contains the mutants.
 pub const COMPILED_IN: bool = cfg!(feature = "mutants");
 
-/// What goes wrong.
+/// An injectable fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// A new owner goes on with the numbers of the one before.
+    /// A new owner continues with the previous owner's sequence numbers.
     OldBlock = 1,
-    /// The epoch of a command counts when it is proposed, not when it is applied.
+    /// A command's epoch is checked when it is proposed, not when it is applied.
     OldEpoch,
-    /// Entries of the log are acknowledged before they are on disk.
+    /// Log entries are acknowledged before they are on disk.
     EarlyFlush,
-    /// The same with votes alone.
+    /// Votes are acknowledged before they are on disk.
     LostVote,
-    /// A lease counts from when an acknowledgement came, not from when the probe was sent.
+    /// A lease starts when the acknowledgement arrives, not when the probe was sent.
     LateLease,
-    /// A reply leaves before its change is committed.
+    /// A response is sent before its change is committed.
     EarlyReply,
-    /// A reply that was lost is made anew, under another IV.
+    /// A lost response is sealed again with a different IV.
     OtherReply,
-    /// A new owner knows nothing of what was received before.
+    /// A new owner starts with an empty replay window.
     EmptyWindow,
-    /// A snapshot does not tell what was deleted.
+    /// A snapshot omits deletions.
     LostDelete,
-    /// The log is purged before the snapshot that has its entries is in its place.
+    /// The log is purged before the snapshot that covers its entries is installed.
     EarlyPurge,
-    /// A node that lost its disk comes back under its old id.
+    /// A node that lost its disk rejoins under its old ID.
     OldNode,
-    /// The state is written in the order of a hash map, which is another one on each node.
+    /// The state is written in hash map order, which differs between nodes.
     AnyOrder,
-    /// Who asks whether it could win an election is told yes, and nobody was asked.
+    /// A pre-vote succeeds without asking the other nodes.
     NoPreVote,
-    /// What no SA is there for leaves in clear.
+    /// A packet that matches no SA is sent in cleartext.
     InClear,
     /// The median of the acknowledgements is taken without sorting them.
     Unsorted,
-    /// A leader that hears nobody goes on telling the others that it leads.
+    /// A leader that has lost contact with all other nodes keeps asserting its leadership.
     NeverAside,
 }
 
 impl Mutant {
-    /// Whether this rule is left out.
+    /// Returns whether this fault is injected.
     #[cfg(feature = "mutants")]
-    pub fn lives(self) -> bool {
+    pub fn is_injected(self) -> bool {
         static PLANTED: std::sync::LazyLock<Option<usize>> =
             std::sync::LazyLock::new(|| std::env::var("PONTOON_MUTANT").ok()?.parse().ok());
         *PLANTED == Some(self as usize)
     }
 
-    /// Whether this rule is left out: never.
+    /// Returns false: this build has no mutants.
     #[cfg(not(feature = "mutants"))]
-    pub const fn lives(self) -> bool {
+    pub const fn is_injected(self) -> bool {
         false
     }
 }
 
-/// The items in their order; with `Mutant::AnyOrder` in that of a hash map.
+/// Returns the items unchanged, or in hash map order with `Mutant::AnyOrder`.
 pub fn in_order<T>(items: Vec<T>) -> Vec<T> {
-    if Mutant::AnyOrder.lives() {
+    if Mutant::AnyOrder.is_injected() {
         let hashed: std::collections::HashMap<usize, T> = items.into_iter().enumerate().collect();
         return hashed.into_values().collect();
     }

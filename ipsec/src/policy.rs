@@ -1,6 +1,6 @@
-//! What the administrator wants: connections, pools and secrets, as the IKE engine reads them.
+//! Gateway policy (connections, pools and secrets) in the form that the IKE engine reads.
 //!
-//! The node builds a `Gateway` from the replicated configuration; nothing here is changed by a peer.
+//! The node builds a `Gateway` from the replicated configuration. Peers cannot change it.
 
 mod additional;
 mod identity;
@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crypto::Secret;
-use crypto::certificate::{Authorities, Certificate, Credential, Revocations};
+use crypto::certificate::{Certificate, Credential, Revocations, TrustStore};
 use crypto::cipher::Protection;
 use crypto::kex::Group;
 use crypto::mschapv2::PasswordHash;
@@ -25,7 +25,7 @@ use crypto::prf::Prf;
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
     pub revision: u64,
-    /// In the order of the file: the first that fits a peer is taken.
+    /// In file order: the first connection that matches a peer is used.
     pub connections: Vec<Connection>,
     pub pools: Vec<Pool>,
     pub secrets: Vec<SharedSecret>,
@@ -33,11 +33,11 @@ pub struct Gateway {
     pub ppks: Vec<SharedSecret>,
     pub users: Vec<User>,
     pub radius: Vec<Arc<Radius>>,
-    /// Where revocation lists come from.
+    /// Sources of CRLs.
     pub crl_sources: Vec<Arc<CrlSource>>,
-    /// The lists in force, by which all authorities here are judged.
+    /// The CRLs in force, applied to all CAs of this configuration.
     pub revocations: Revocations,
-    /// Where peers reach the gateway, whichever node serves them.
+    /// The service addresses at which peers reach the gateway, on any node.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -47,18 +47,18 @@ pub struct Connection {
     pub name: String,
     pub local_id: Identity,
     pub local_auth: Auth<Arc<Credential>>,
-    /// Where we initiate to; also restricts where the peer may come from.
+    /// The address to initiate to. Also restricts the peer's source address.
     pub remote_address: Option<IpAddr>,
     pub remote_id: IdPattern,
-    pub remote_auth: Auth<Arc<Authorities>>,
+    pub remote_auth: Auth<Arc<TrustStore>>,
     pub ppk: Ppk,
     /// Acceptable IKE suites, best first; each a full product (a proposal of the peer may mix).
     pub ike: Vec<IkeProposal>,
     pub pool: Option<String>,
     pub unique: Unique,
-    /// Silence after which liveness is asked for; 0 never.
+    /// Idle time before a liveness check (DPD); 0 disables it.
     pub dpd_ms: u64,
-    /// When the IKE SA is rekeyed by us; 0 never.
+    /// Age at which we rekey the IKE SA; 0 disables it.
     pub rekey_ms: u64,
     pub start: Start,
     pub children: Vec<Child>,
@@ -69,7 +69,7 @@ pub struct Connection {
 pub struct Child {
     pub name: String,
     pub local_ts: Vec<Selector>,
-    /// Empty: what the pool leased to the peer ("dynamic").
+    /// If empty, the addresses leased to the peer from the pool ("dynamic").
     pub remote_ts: Vec<Selector>,
     pub esp: Vec<EspProposal>,
     pub rekey_after_ms: u64,
@@ -77,13 +77,13 @@ pub struct Child {
     pub strict_replay: bool,
 }
 
-/// Addresses handed to clients, and what is told along with them.
+/// Addresses leased to clients, and the configuration attributes sent with them.
 #[derive(Clone, Debug)]
 pub struct Pool {
     pub name: String,
     pub addresses: Vec<Network>,
     pub dns: Vec<IpAddr>,
-    /// What these servers are to be asked about: by clients that can send other questions elsewhere (RFC 8598).
+    /// Domains that split-DNS clients resolve through these servers (RFC 8598).
     pub domains: Vec<String>,
 }
 
@@ -118,55 +118,55 @@ pub enum SecretKind {
     Ppk,
 }
 
-/// One `[radius.NAME]`: servers that know the users of connections.
+/// One `[radius.NAME]`: RADIUS servers that authenticate the users of connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Radius {
     pub name: String,
-    /// In the order in which they are asked.
+    /// In the order in which they are tried.
     pub servers: Vec<SocketAddr>,
-    /// That they share with all nodes.
+    /// The secret that the servers share with all nodes.
     pub secret: Secret,
-    /// How long each has to answer.
+    /// Response timeout per server.
     pub timeout_ms: u64,
-    /// Whether they are told of sessions, at the port behind the one that they are asked at.
+    /// Enables accounting, on the authentication port plus one.
     pub accounting: bool,
-    /// Whether they may end sessions that they have let in, and change how long these last (RFC 5176).
+    /// Allows the servers to disconnect sessions that they authorized, or change their timeouts (RFC 5176).
     pub requests: bool,
     pub restrictions: crate::radius::RestrictionPolicy,
 }
 
-/// The revocation lists of one `[authorities.NAME]`: in force from the beginning where they are files.
+/// The CRLs of one `[authorities.NAME]`. CRLs given as files are in force from the start.
 #[derive(Clone, Debug)]
 pub struct CrlSource {
     pub authority: String,
-    /// Who signs the lists.
+    /// The CA certificates that sign the CRLs.
     pub certificates: Vec<Certificate>,
-    /// Where they are fetched, by HTTP.
+    /// HTTP URLs of the CRLs.
     pub urls: Vec<String>,
 }
 
-/// How a side proves who it is. `C` is what certificates need there: our own, or the authorities of the peer's.
+/// The authentication method of one side. `C` is our credential (local side) or the trusted CAs (remote side).
 #[derive(Clone, Debug)]
 pub enum Auth<C> {
     Psk,
     Certificate(C),
-    /// A user name and a password, by EAP-MSCHAPv2: of peers only, and of a gateway that has a certificate.
+    /// User name and password, by EAP-MSCHAPv2. Only for peers, and only if the gateway has a certificate.
     Eap,
-    /// By whatever EAP method its user and a RADIUS server agree on: of peers only, as above.
+    /// Any EAP method that the peer and a RADIUS server agree on. Restricted like `Eap`.
     Radius(Arc<Radius>),
-    /// By a certificate within EAP-TLS. A gateway that proves itself so does it to those who want no more (RFC 5998), and by the
-    /// same certificate in IKE to all others.
+    /// A certificate within EAP-TLS. As the local method, it is used for peers that request EAP-only authentication
+    /// (RFC 5998); for other peers the same certificate is used in IKE.
     Tls(C),
 }
 
 impl<C> Auth<C> {
-    /// True for what users do.
+    /// Returns true for the methods that use EAP.
     pub fn is_eap(&self) -> bool {
         matches!(self, Auth::Eap | Auth::Radius(_) | Auth::Tls(_))
     }
 }
 
-/// What becomes of an older IKE SA of the same peer identity and connection.
+/// The policy for an existing IKE SA with the same peer identity and connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unique {
     Replace,
@@ -174,18 +174,18 @@ pub enum Unique {
     Never,
 }
 
-/// Whether we begin a connection. An administrator may do it at any time.
+/// When the gateway initiates a connection automatically. An administrator may initiate it at any time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Start {
     #[default]
     None,
-    /// When a packet wants to go there.
+    /// When an outbound packet matches its traffic selectors.
     Trap,
-    /// At once, and again when it has ended.
+    /// Immediately, and again whenever it closes.
     Always,
 }
 
-/// What protects an IKE SA.
+/// The algorithms of an IKE SA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IkeProposal {
     pub protection: Protection,
@@ -194,8 +194,8 @@ pub struct IkeProposal {
     pub additional: AdditionalKe,
 }
 
-/// What protects a child SA. `group`: perfect forward secrecy at rekeys, taken when the peer offers it; without one the
-/// additional key exchanges are the peer's choice, too.
+/// The algorithms of a Child SA. `group` gives perfect forward secrecy at rekeys, if the peer offers it. Without a
+/// group, the peer also chooses the additional key exchanges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EspProposal {
     pub protection: Protection,
@@ -209,7 +209,7 @@ pub struct EspProposal {
 pub struct Selector {
     /// IP protocol number; 0 is any.
     pub protocol: u8,
-    /// Ports in host order; 0 to 65535 is any, 65535 to 0 is "opaque". ICMP type and code stand here too.
+    /// Ports in host order; 0 to 65535 is any, 65535 to 0 is "opaque". Also holds the ICMP type and code.
     pub start_port: u16,
     pub end_port: u16,
     /// Both of one family, `start <= end`.
@@ -217,9 +217,9 @@ pub struct Selector {
     pub end: IpAddr,
 }
 
-impl Auth<Arc<Authorities>> {
-    /// Whom the certificates of peers come from, where they come by one.
-    pub fn authorities(&self) -> Option<&Authorities> {
+impl Auth<Arc<TrustStore>> {
+    /// Returns the CAs trusted for peer certificates, if the method uses certificates.
+    pub fn trust_store(&self) -> Option<&TrustStore> {
         match self {
             Auth::Certificate(authorities) | Auth::Tls(authorities) => Some(authorities),
             Auth::Psk | Auth::Eap | Auth::Radius(_) => None,
@@ -228,13 +228,13 @@ impl Auth<Arc<Authorities>> {
 }
 
 impl Connection {
-    /// True when it accepts what is there for old clients only.
-    pub fn takes_legacy(&self) -> bool {
+    /// Returns true if any IKE or ESP proposal is a legacy one.
+    pub fn accepts_legacy(&self) -> bool {
         let mut esp = self.children.iter().flat_map(|child| &child.esp);
         self.ike.iter().any(IkeProposal::is_legacy) || esp.any(EspProposal::is_legacy)
     }
 
-    /// Our certificate, where we have one.
+    /// Returns the local certificate and key, if any.
     pub fn credential(&self) -> Option<&Arc<Credential>> {
         match &self.local_auth {
             Auth::Certificate(credential) | Auth::Tls(credential) => Some(credential),
@@ -242,31 +242,31 @@ impl Connection {
         }
     }
 
-    /// True when EAP proves both sides and nothing else has to.
-    pub fn proves_itself_in_eap(&self) -> bool {
+    /// Returns true if EAP alone authenticates both sides.
+    pub fn allows_eap_only(&self) -> bool {
         matches!((&self.local_auth, &self.remote_auth), (Auth::Tls(_), Auth::Tls(_)))
     }
 
-    /// Whom we call when we begin it, and who must answer: `None` for anybody whom `remote_id` allows. Or why only the peer
-    /// can begin it.
-    pub fn callee(&self) -> Result<(IpAddr, Option<Identity>), &'static str> {
+    /// Returns the address to initiate to and the required responder identity (`None`: any that `remote_id` allows).
+    /// The error explains why the connection is responder-only.
+    pub fn initiation_target(&self) -> Result<(IpAddr, Option<Identity>), &'static str> {
         if self.pool.is_some() {
-            return Err("it has a pool, and who wants an address of it calls us");
+            return Err("it has a pool, so only clients initiate it");
         }
         if matches!(self.remote_auth, Auth::Eap | Auth::Radius(_)) {
-            return Err("who has a password calls us");
+            return Err("peers that authenticate with a password must initiate");
         }
         if matches!(self.remote_auth, Auth::Tls(_)) {
-            return Err("who proves itself by EAP calls us");
+            return Err("peers that authenticate with EAP must initiate");
         }
-        let address = self.remote_address.ok_or("it has no remote.address to call")?;
+        let address = self.remote_address.ok_or("it has no remote.address to initiate to")?;
         let id = self.remote_id.identity();
-        // Our AUTH is made before the peer has said who it is (RFC 7296, 2.15).
+        // The initiator computes its AUTH before the responder sends its identity (RFC 7296, 2.15).
         if id.is_none() && (matches!(self.local_auth, Auth::Psk) || matches!(self.remote_auth, Auth::Psk)) {
-            return Err("its remote.id does not say exactly who must answer, and so not which key it has");
+            return Err("its remote.id is not an exact identity, so no pre-shared key can be selected");
         }
-        if self.ppk.required && self.ppk.named().is_none() {
-            return Err("its ppk.id does not say exactly which key is to be used");
+        if self.ppk.required && self.ppk.initiator_id().is_none() {
+            return Err("its ppk.id is not an exact identity, so no PPK can be selected");
         }
         Ok((address, id))
     }
@@ -285,35 +285,35 @@ impl Gateway {
         self.radius.iter().find(|radius| radius.name == name)
     }
 
-    /// The pre-shared key for a peer identity.
+    /// Returns the pre-shared key for a peer identity.
     pub fn psk(&self, peer: &Identity) -> Option<&Secret> {
-        of_peer(&self.secrets, |secret| &secret.ids, peer).map(|(_, secret)| &secret.psk)
+        find_for_peer(&self.secrets, |secret| &secret.ids, peer).map(|(_, secret)| &secret.psk)
     }
 
-    /// The post-quantum pre-shared key with this PPK_ID.
+    /// Returns the post-quantum pre-shared key with this PPK_ID.
     pub fn ppk(&self, id: &[u8]) -> Option<&Secret> {
-        of_peer(&self.ppks, |secret| &secret.ids, &ppk::identity(id)).map(|(_, secret)| &secret.psk)
+        find_for_peer(&self.ppks, |secret| &secret.ids, &ppk::identity(id)).map(|(_, secret)| &secret.psk)
     }
 
-    /// The password of a user, hashed.
+    /// Returns the password hash of a user.
     pub fn password(&self, user: &Identity) -> Option<&PasswordHash> {
-        of_peer(&self.users, |user| &user.ids, user).map(|(_, user)| &user.password)
+        find_for_peer(&self.users, |user| &user.ids, user).map(|(_, user)| &user.password)
     }
 
-    /// The secret of this kind for `id`, with the pattern that selects it.
+    /// Returns the secret of this kind for `id`, with the pattern that selects it.
     pub(crate) fn secret(&self, kind: SecretKind, id: &Identity) -> Option<(&IdPattern, &[u8])> {
         let keys = match kind {
             SecretKind::Psk => &self.secrets,
             SecretKind::Ppk => &self.ppks,
             SecretKind::Password => {
-                let (pattern, user) = of_peer(&self.users, |user| &user.ids, id)?;
+                let (pattern, user) = find_for_peer(&self.users, |user| &user.ids, id)?;
                 return Some((pattern, user.password.as_bytes()));
             }
         };
-        of_peer(keys, |key| &key.ids, id).map(|(pattern, key)| (pattern, key.psk.as_bytes()))
+        find_for_peer(keys, |key| &key.ids, id).map(|(pattern, key)| (pattern, key.psk.as_bytes()))
     }
 
-    /// True if a secret of this kind lists `pattern` in its `ids`.
+    /// Returns true if a secret of this kind lists `pattern` in its `ids`.
     pub(crate) fn has_secret_for(&self, kind: SecretKind, pattern: &IdPattern) -> bool {
         let lists = |ids: &[IdPattern]| ids.iter().any(|id| id.0.eq_ignore_ascii_case(&pattern.0));
         match kind {
@@ -324,8 +324,8 @@ impl Gateway {
     }
 }
 
-/// The entry for a peer: one that names it wins over a glob, then the order of the file counts.
-fn of_peer<'a, T>(
+/// Finds the entry for a peer. An exact match wins over a glob; otherwise the first in file order wins.
+fn find_for_peer<'a, T>(
     entries: &'a [T],
     ids: fn(&T) -> &[IdPattern],
     peer: &Identity,
@@ -371,7 +371,7 @@ impl Network {
 }
 
 impl Selector {
-    /// All protocols and ports of a range of addresses.
+    /// Selects all protocols and ports of an address range.
     pub fn addresses(start: IpAddr, end: IpAddr) -> Selector {
         Selector { protocol: 0, start_port: 0, end_port: u16::MAX, start, end }
     }
@@ -384,7 +384,7 @@ impl Selector {
         Selector::addresses(network.first(), network.last())
     }
 
-    /// The prefix whose packets it selects, all of them and no others.
+    /// Returns the prefix that is equivalent to this selector, if there is one.
     pub fn as_network(&self) -> Option<Network> {
         let prefix = prefix_of(self.start, self.end).filter(|_| self.protocol == 0 && self.any_port())?;
         Some(Network { address: self.start, prefix })
@@ -394,7 +394,7 @@ impl Selector {
         self.start_port == 0 && self.end_port == u16::MAX
     }
 
-    /// What both select; `None` when that is nothing. Opaque ports meet only themselves and "any".
+    /// Returns the intersection, or `None` if it is empty. Opaque ports intersect only with opaque and "any".
     pub fn intersect(&self, other: &Selector) -> Option<Selector> {
         if self.start.is_ipv4() != other.start.is_ipv4() {
             return None;
@@ -424,7 +424,7 @@ impl Selector {
         (start <= end).then_some(Selector { protocol, start_port, end_port, start, end })
     }
 
-    /// True when everything that `other` selects is selected by this one too.
+    /// Returns true if `other` is a subset of this selector.
     pub fn covers(&self, other: &Selector) -> bool {
         self.intersect(other) == Some(*other)
     }
@@ -435,7 +435,7 @@ impl Selector {
 }
 
 impl std::fmt::Display for Selector {
-    /// A prefix where the range is one, else the range; `[protocol/port]` behind it where they are restricted.
+    /// Writes a prefix if possible, else a range, followed by `[protocol/port]` if these are restricted.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match prefix_of(self.start, self.end) {
             Some(prefix) => write!(f, "{}/{prefix}", self.start)?,
@@ -479,7 +479,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_meet() {
+    fn selectors_intersect_and_display() {
         let net = |text: &str| {
             let (address, prefix) = text.split_once('/').unwrap();
             Selector::network(Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() })

@@ -1,8 +1,8 @@
-//! For tests of clusters: what runs out after hours runs out after moments. Blocks have 8 to 64 numbers, and a snapshot is
-//! taken each 200 entries.
+//! Tiny limits for cluster tests, so that they are reached in moments instead of hours. Blocks have 8 to 64 sequence
+//! numbers, and a snapshot is taken every 200 entries.
 //!
-//! Only with the feature `tiny`, and only in a process that has `PONTOON_TINY` set or says `turn_on`. Without the feature
-//! `is_on` is false at compile time. All nodes of a cluster must agree: the size of a block is part of what they compute alike.
+//! Requires the feature `tiny`, and `PONTOON_TINY` or a call to `turn_on`. Without the feature, `is_on` is false at
+//! compile time. All nodes of a cluster must use the same setting, because the block size affects the replicated state.
 
 /// Whether this build can use tiny sizes.
 pub const COMPILED_IN: bool = cfg!(feature = "tiny");
@@ -10,20 +10,20 @@ pub const COMPILED_IN: bool = cfg!(feature = "tiny");
 #[cfg(feature = "tiny")]
 static ON: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
 
-/// Whether sizes are tiny in this process.
+/// Returns whether tiny sizes are enabled in this process.
 #[cfg(feature = "tiny")]
 pub fn is_on() -> bool {
     *ON.get_or_init(|| std::env::var_os("PONTOON_TINY").is_some())
 }
 
-/// Whether sizes are tiny in this process: never.
+/// Returns false: this build has no tiny sizes.
 #[cfg(not(feature = "tiny"))]
 pub const fn is_on() -> bool {
     false
 }
 
-/// Makes them so. Panics where a size was asked for before, and was not tiny.
+/// Enables tiny sizes. Panics if a normal size has already been read.
 #[cfg(feature = "tiny")]
 pub fn turn_on() {
-    assert!(*ON.get_or_init(|| true), "sizes do not change in the life of a process");
+    assert!(*ON.get_or_init(|| true), "sizes cannot change while a process runs");
 }

@@ -1,7 +1,7 @@
-//! Distinct types for distinct numbers, so that a message ID is never taken for a sequence number.
+//! Newtypes for protocol numbers, so that a message ID cannot be confused with a sequence number.
 //!
-//! A segment is the top byte of every SPI that we allocate (DESIGN, Words): any node finds the segment of any
-//! packet without knowing its SA.
+//! The top byte of every locally allocated SPI is its segment (docs/architecture.md), so any node can find a packet's
+//! segment without knowing its SA.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use crypto::rng::Rng;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Spi(pub u64);
 
-/// The SPI of a child SA: four octets; 0 to 255 are reserved (RFC 4303, 2.1).
+/// The SPI of a Child SA: four octets; 0 to 255 are reserved (RFC 4303, 2.1).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ChildSpi(pub u32);
 
@@ -24,24 +24,24 @@ pub struct MessageId(pub u32);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct EspSeq(pub u64);
 
-/// One of 256 shares of the clients.
+/// One of the 256 partitions of the IKE SAs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Segment(pub u8);
 
-/// Counts the owners of a segment; it is one higher at every change of owner, restart of a node or of an actor.
-/// 24 bits, because it is the upper part of every IV.
+/// The ownership generation of a segment. It increases with every change of owner, node restart and actor restart.
+/// Limited to 24 bits, because it is the upper part of every IV.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Epoch(pub u32);
 
-/// A fresh random number that each process start commits to the log. Zero names no process.
+/// A random number that each process commits to the log when it starts. Zero means no process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Incarnation(pub u64);
 
-/// Counts the changes of one record. Zero: the record does not exist yet.
+/// The version of one record. Zero means that the record does not exist yet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Revision(pub u64);
 
-/// A point in time in milliseconds, as told by the caller. The engine compares them and adds to them, nothing more.
+/// A caller-supplied timestamp in milliseconds. The engine only compares timestamps and adds to them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Millis(pub u64);
 
@@ -54,7 +54,7 @@ impl Spi {
         self.0 == 0
     }
 
-    /// A random SPI of `segment` with at least one bit set.
+    /// Returns a random non-zero SPI in `segment`.
     pub fn random(segment: Segment, rng: &mut dyn Rng) -> Spi {
         loop {
             let spi = Spi((u64::from(segment.0) << 56) | (rng.u64() >> 8));
@@ -73,7 +73,7 @@ impl ChildSpi {
         Segment((self.0 >> 24) as u8)
     }
 
-    /// A random SPI of `segment`; those of segment 0 are redrawn below 256.
+    /// Returns a random SPI in `segment`, avoiding the reserved values below 256.
     pub fn random(segment: Segment, rng: &mut dyn Rng) -> ChildSpi {
         loop {
             let spi = (u32::from(segment.0) << 24) | (rng.u32() >> 8);
@@ -87,7 +87,7 @@ impl ChildSpi {
 impl Segment {
     pub const COUNT: usize = 256;
 
-    /// FNV-1a: what it starts with, and the factor for each octet.
+    /// The FNV-1a offset basis and prime.
     pub const HASH_START: u32 = 0x811c_9dc5;
     pub const HASH_FACTOR: u32 = 0x0100_0193;
 
@@ -95,8 +95,8 @@ impl Segment {
         (0..=255).map(Segment)
     }
 
-    /// The segment that serves an IKE_SA_INIT request: a fixed hash of where it came from and the initiator's SPI.
-    /// FNV-1a: all nodes must agree, and nothing depends on strangers being unable to choose their segment.
+    /// Returns the segment that serves an IKE_SA_INIT request: a hash of the source address and the initiator's SPI.
+    /// The hash is unkeyed FNV-1a, because all nodes must agree and it is harmless if a peer can choose its segment.
     pub fn of_initiator(peer: SocketAddr, spi_i: Spi) -> Segment {
         let address = match peer.ip().to_canonical() {
             IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -105,7 +105,7 @@ impl Segment {
         Segment::hashed(&[&address, &peer.port().to_be_bytes(), &spi_i.0.to_be_bytes()])
     }
 
-    /// The segment of a connection that we begin: its owner does, and nobody else.
+    /// Returns the segment of a locally initiated connection. Only that segment's owner initiates it.
     //= CL-45
     pub fn of_connection(name: &str) -> Segment {
         Segment::hashed(&[name.as_bytes()])
@@ -129,7 +129,7 @@ impl Epoch {
 }
 
 impl MessageId {
-    /// The following ID; `None` when the SA must have been rekeyed long before.
+    /// Returns the next ID, or `None` on overflow. The SA should have been rekeyed long before that.
     pub fn next(self) -> Option<MessageId> {
         self.0.checked_add(1).map(MessageId)
     }

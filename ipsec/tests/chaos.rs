@@ -1,12 +1,12 @@
-//! Random schedules: client and gateway ask for anything at any time, over a network that loses, doubles and
-//! reorders. Once it is quiet, both sides hold the same SAs, and no message ID ever carried two contents.
+//! Random schedules: client and gateway start any exchange at any time, over a network that loses, duplicates and
+//! reorders. Afterwards both sides must hold the same SAs, and no message ID may have carried two different messages.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;
 
 use common::gateway::policy;
 use common::world::{World, config};
-use ipsec::client::Order;
+use ipsec::client::ClientCommand;
 use ipsec::ike;
 use proptest::prelude::*;
 
@@ -16,8 +16,8 @@ enum Act {
     ToClient,
     LoseToGateway,
     LoseToClient,
-    DoubleToGateway,
-    DoubleToClient,
+    DuplicateToGateway,
+    DuplicateToClient,
     Reorder,
     Pass(u64),
     Liveness,
@@ -33,8 +33,8 @@ fn act() -> impl Strategy<Value = Act> {
         8 => Just(Act::ToClient),
         1 => Just(Act::LoseToGateway),
         1 => Just(Act::LoseToClient),
-        1 => Just(Act::DoubleToGateway),
-        1 => Just(Act::DoubleToClient),
+        1 => Just(Act::DuplicateToGateway),
+        1 => Just(Act::DuplicateToClient),
         1 => Just(Act::Reorder),
         3 => (1u64..4_000).prop_map(Act::Pass),
         1 => Just(Act::Liveness),
@@ -51,23 +51,24 @@ fn perform(world: &mut World, act: &Act) {
         Act::ToClient => drop(world.deliver_to_client()),
         Act::LoseToGateway => drop(world.to_gateway.pop_front()),
         Act::LoseToClient => drop(world.to_client.pop_front()),
-        Act::DoubleToGateway => world.to_gateway.extend(world.to_gateway.front().cloned()),
-        Act::DoubleToClient => world.to_client.extend(world.to_client.front().cloned()),
+        Act::DuplicateToGateway => world.to_gateway.extend(world.to_gateway.front().cloned()),
+        Act::DuplicateToClient => world.to_client.extend(world.to_client.front().cloned()),
         Act::Reorder => {
             world.to_gateway.rotate_left(world.to_gateway.len().min(1));
             world.to_client.rotate_left(world.to_client.len().min(1));
         }
         Act::Pass(millis) => world.pass(*millis),
-        Act::Liveness => drop(world.order(Order::Liveness)),
+        Act::Liveness => drop(world.client_command(ClientCommand::Liveness)),
         Act::RekeyChild => {
             if let Some(child) = world.client.children().last() {
                 let spi = child.spi_in;
-                world.order(Order::RekeyChild(spi));
+                world.client_command(ClientCommand::RekeyChild(spi));
             }
         }
-        Act::RekeyIke => drop(world.order(Order::RekeyIke)),
+        Act::RekeyIke => drop(world.client_command(ClientCommand::RekeyIke)),
         Act::GatewayRekeyChild => {
-            // Of a child whose making the client has not heard of yet nobody asks the rekey: timers run for minutes.
+            // Skip a Child SA that the client does not know yet. Rekey timers run for minutes, so this does not occur
+            // in practice.
             let known = |spi| world.client.children().iter().any(|child| child.spi_out == spi);
             let established = world.established();
             if let Some((record, child)) = established
@@ -75,20 +76,20 @@ fn perform(world: &mut World, act: &Act) {
                 .and_then(|record| Some((record, record.children.last()?)))
                 .filter(|(_, child)| known(child.spi_in))
             {
-                world.order_gateway(ike::Order::RekeyChild(record.spi, child.spi_in));
+                world.gateway_command(ike::SaCommand::RekeyChild(record.spi, child.spi_in));
             }
         }
         Act::GatewayRekeyIke => {
-            // One without children is the outcome of crossing rekeys that is not decided yet.
+            // An IKE SA without Child SAs belongs to an unresolved rekey collision.
             if let Some(record) = world.established().iter().find(|record| !record.children.is_empty()) {
-                world.order_gateway(ike::Order::RekeyIke(record.spi));
+                world.gateway_command(ike::SaCommand::RekeyIke(record.spi));
             }
         }
     }
 }
 
-/// Nothing is lost any more, and time passes until nobody has anything left to say.
-fn calm(world: &mut World) {
+/// Runs without loss until both sides are idle.
+fn quiesce(world: &mut World) {
     for _ in 0..60 {
         world.settle();
         world.pass(10_000);
@@ -107,13 +108,13 @@ proptest! {
     #[test]
     fn both_sides_agree_once_it_is_quiet(seed in any::<u32>(), acts in proptest::collection::vec(act(), 1..120)) {
         let mut policy = policy();
-        policy.connections[0].dpd_ms = 20_000; // what only one side knows of is found by liveness
+        policy.connections[0].dpd_ms = 20_000; // liveness checks find SAs that only one side has
         let mut world = World::new(config(), policy, u64::from(seed));
         world.settle();
         for act in &acts {
             perform(&mut world, act);
         }
-        calm(&mut world);
+        quiesce(&mut world);
         world.assert_retransmissions_are_exact();
         prop_assert_eq!(world.client.ended(), None, "{:?}", world.events);
         prop_assert_eq!(world.gateway.records.all().len(), 1, "{:?}", world.gateway.records.all());

@@ -1,4 +1,4 @@
-//! The client against the engine: two implementations that share only the wire formats and the key derivation.
+//! Tests the client against the engine. The two implementations share only the wire formats and the key derivation.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;
@@ -9,7 +9,7 @@ use crypto::Secret;
 use crypto::cipher::{Cipher, Integ};
 use crypto::kex::Group;
 use crypto::prf::Prf;
-use ipsec::client::{End, Event, Order};
+use ipsec::client::{ClientCommand, EndReason, Event};
 use ipsec::ike;
 use ipsec::policy::{EspProposal, IkeProposal};
 use ipsec::types::Spi;
@@ -41,7 +41,7 @@ fn connects_and_gets_addresses_of_both_families() {
 
 //= test IK-80
 #[test]
-fn every_algorithm_pairwise() {
+fn every_algorithm_connects_and_rekeys() {
     let protections = [
         aead(Cipher::AesGcm128),
         aead(Cipher::AesGcm256),
@@ -64,7 +64,10 @@ fn every_algorithm_pairwise() {
         let mut world = World::up(config, policy);
         world.assert_children_agree();
         let old = world.client.children()[0].spi_in;
-        assert!(world.order(Order::RekeyChild(old)) && world.order(Order::RekeyIke));
+        assert!(
+            world.client_command(ClientCommand::RekeyChild(old))
+                && world.client_command(ClientCommand::RekeyIke)
+        );
         world.settle();
         assert_ne!(world.client.children()[0].spi_in, old, "{protection}");
         world.assert_children_agree();
@@ -76,7 +79,7 @@ fn every_algorithm_pairwise() {
 //= test IK-27
 //= test IK-28
 #[test]
-fn behind_a_nat_everything_moves_to_4500() {
+fn nat_moves_all_traffic_to_port_4500() {
     let mut world = World::up(ipsec::client::Config { encapsulate: true, ..config() }, policy());
     assert!(world.client.encapsulates());
     let (local, gateway) = world.client.path();
@@ -85,15 +88,15 @@ fn behind_a_nat_everything_moves_to_4500() {
     world.assert_children_agree();
 }
 
-/// Each message of a whole session is lost once, then comes twice: the same octets do it.
+/// Each message of a session is lost once and then duplicated. Retransmissions must be identical.
 //= test IK-14
 //= test IK-15
 #[test]
-fn every_message_lost_once_and_doubled_once() {
+fn session_survives_loss_and_duplication() {
     let mut world = World::new(config(), policy(), 3);
     for step in 0..6 {
         for _ in 0..40 {
-            // Lose what is under way, then let both sides repeat it.
+            // Drop the messages in flight, then let both sides retransmit.
             world.to_gateway.clear();
             world.to_client.clear();
             world.pass(2_000);
@@ -111,13 +114,13 @@ fn every_message_lost_once_and_doubled_once() {
         assert!(world.client.is_up(), "step {step}: {:?}", world.events);
         let child = world.client.children().last().unwrap().spi_in;
         match step {
-            0 => assert!(world.order(Order::Liveness)),
-            1 => assert!(world.order(Order::RekeyChild(child))),
-            2 => assert!(world.order(Order::RekeyIke)),
-            3 => world.order_gateway(ike::Order::RekeyIke(gateway_spi(&world))),
+            0 => assert!(world.client_command(ClientCommand::Liveness)),
+            1 => assert!(world.client_command(ClientCommand::RekeyChild(child))),
+            2 => assert!(world.client_command(ClientCommand::RekeyIke)),
+            3 => world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world))),
             _ => {
                 let spi_in = world.established()[0].children[0].spi_in;
-                world.order_gateway(ike::Order::RekeyChild(gateway_spi(&world), spi_in));
+                world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), spi_in));
             }
         }
     }
@@ -132,7 +135,7 @@ fn every_message_lost_once_and_doubled_once() {
 
 //= test IK-23
 #[test]
-fn another_group_with_the_same_proposals() {
+fn invalid_ke_retry_keeps_proposals() {
     let (ecp, curve) = (ike_suite(), IkeProposal { group: Group::Curve25519, ..ike_suite() });
     let mut gateway = policy();
     gateway.connections[0].ike = vec![curve];
@@ -149,12 +152,12 @@ fn another_group_with_the_same_proposals() {
 //= test IK-20
 //= test IK-21
 #[test]
-fn a_cookie_comes_back_first_and_all_else_unchanged() {
+fn cookie_retry_prepends_cookie_and_keeps_payloads() {
     let mut world = World::new(config(), policy(), 1);
-    // Strangers fill the gateway with half-open SAs.
+    // Other peers fill the gateway with half-open SAs.
     for seed in 100..200 {
-        let stranger = World::new(config(), policy(), seed);
-        let mut request = stranger.to_gateway[0].clone();
+        let flooder = World::new(config(), policy(), seed);
+        let mut request = flooder.to_gateway[0].clone();
         (request.local, request.peer) = (request.peer, "203.0.113.9:500".parse().unwrap());
         request.peer.set_port(1000 + seed as u16);
         world.gateway.handle(&request, world.now);
@@ -174,20 +177,20 @@ fn a_cookie_comes_back_first_and_all_else_unchanged() {
 //= test IK-24
 //= test IK-58
 #[test]
-fn what_the_client_is_told_when_it_cannot_come_in() {
-    let told = |config: ipsec::client::Config, policy: ipsec::policy::Gateway| {
+fn refused_client_receives_matching_notify() {
+    let attempt = |config: ipsec::client::Config, policy: ipsec::policy::Gateway| {
         let mut world = World::new(config, policy, 1);
         world.settle();
         (world.client.ended(), world.events)
     };
     let wrong_psk = ipsec::client::Config { psk: Secret::from_slice(b"another secret"), ..config() };
-    assert_eq!(told(wrong_psk, policy()).0, Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(attempt(wrong_psk, policy()).0, Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
     let mut only_bob = policy();
     only_bob.connections[0].remote_id = ipsec::policy::IdPattern("bob@example.org".into());
-    assert_eq!(told(config(), only_bob).0, Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(attempt(config(), only_bob).0, Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
     let other = IkeProposal { protection: aead(Cipher::ChaCha20Poly1305), ..ike_suite() };
     let no_ike = ipsec::client::Config { ike: vec![other], ..config() };
-    assert_eq!(told(no_ike, policy()).0, Some(End::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
+    assert_eq!(attempt(no_ike, policy()).0, Some(EndReason::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
 
     let refused = |events: &[Event]| {
         events
@@ -198,20 +201,20 @@ fn what_the_client_is_told_when_it_cannot_come_in() {
         esp: vec![EspProposal { protection: aead(Cipher::ChaCha20Poly1305), ..esp_suite() }],
         ..config()
     };
-    let (ended, events) = told(no_esp, policy());
+    let (ended, events) = attempt(no_esp, policy());
     assert_eq!((ended, refused(&events)), (None, Some(NotifyType::NO_PROPOSAL_CHOSEN)), "the IKE SA stays");
     let mut empty_pool = policy();
     empty_pool.pools[0].addresses.clear();
-    let (ended, events) = told(config(), empty_pool);
+    let (ended, events) = attempt(config(), empty_pool);
     assert_eq!((ended, refused(&events)), (None, Some(NotifyType::INTERNAL_ADDRESS_FAILURE)));
 }
 
 //= test IK-83
 //= test IK-87
 #[test]
-fn liveness_both_ways() {
+fn liveness_checks_work_in_both_directions() {
     let mut world = World::up(config(), policy());
-    world.order(Order::Liveness);
+    world.client_command(ClientCommand::Liveness);
     world.settle();
     assert_eq!(world.events.last(), Some(&Event::Alive));
 
@@ -219,14 +222,14 @@ fn liveness_both_ways() {
     asking.connections[0].dpd_ms = 5_000;
     let mut world = World::up(config(), asking);
     world.pass(6_000);
-    assert_eq!(world.to_client.len(), 1, "the gateway asks");
+    assert_eq!(world.to_client.len(), 1, "the gateway sends a liveness check");
     world.settle();
-    assert_eq!(world.established()[0].outstanding, None, "and is answered");
+    assert_eq!(world.established()[0].outstanding, None, "the client responds");
 }
 
 //= test IK-18
 #[test]
-fn a_silent_gateway_is_given_up_after_all_tries() {
+fn client_times_out_after_last_retransmission() {
     let mut world = World::up(ipsec::client::Config { dpd_ms: 1_000, ..config() }, policy());
     for _ in 0..60 {
         let Some(at) = world.client.next_timeout() else { break };
@@ -235,7 +238,7 @@ fn a_silent_gateway_is_given_up_after_all_tries() {
         world.take(output);
         world.to_gateway.clear();
     }
-    assert_eq!(world.client.ended(), Some(End::Silent));
+    assert_eq!(world.client.ended(), Some(EndReason::Silent));
     assert!(world.client.children().is_empty());
     world.assert_retransmissions_are_exact();
 }
@@ -243,25 +246,25 @@ fn a_silent_gateway_is_given_up_after_all_tries() {
 //= test IK-84
 //= test IK-86
 #[test]
-fn deletes_both_ways() {
+fn deletes_work_in_both_directions() {
     let mut world = World::up(config(), policy());
     let child = world.client.children()[0].spi_in;
-    world.order(Order::DeleteChild(child));
+    world.client_command(ClientCommand::DeleteChild(child));
     world.settle();
     assert!(world.client.children().is_empty() && world.established()[0].children.is_empty());
-    world.order(Order::Delete);
+    world.client_command(ClientCommand::Delete);
     world.settle();
-    assert_eq!(world.client.ended(), Some(End::WeDeleted));
+    assert_eq!(world.client.ended(), Some(EndReason::WeDeleted));
     assert!(world.gateway.records.all().is_empty());
 
     let mut world = World::up(config(), policy());
     let (spi, child) = (gateway_spi(&world), world.established()[0].children[0].spi_in);
-    world.order_gateway(ike::Order::TerminateChild(spi, child));
+    world.gateway_command(ike::SaCommand::TerminateChild(spi, child));
     world.settle();
     assert!(world.client.children().is_empty() && world.established()[0].children.is_empty());
-    world.order_gateway(ike::Order::Terminate(spi));
+    world.gateway_command(ike::SaCommand::Terminate(spi));
     world.settle();
-    assert_eq!(world.client.ended(), Some(End::GatewayDeleted));
+    assert_eq!(world.client.ended(), Some(EndReason::GatewayDeleted));
     assert!(world.gateway.records.all().is_empty());
 }
 
@@ -269,18 +272,18 @@ fn deletes_both_ways() {
 //= test IK-73
 //= test IK-80
 #[test]
-fn two_hundred_rekeys_leave_nothing_behind() {
+fn repeated_rekeys_leak_no_sas() {
     let mut world = World::up(config(), policy());
     for round in 0..50 {
         let child = world.client.children()[0].spi_in;
-        world.order(Order::RekeyChild(child));
+        world.client_command(ClientCommand::RekeyChild(child));
         world.settle();
-        world.order(Order::RekeyIke);
+        world.client_command(ClientCommand::RekeyIke);
         world.settle();
-        world.order_gateway(ike::Order::RekeyIke(gateway_spi(&world)));
+        world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world)));
         world.settle();
         let child = world.established()[0].children[0].spi_in;
-        world.order_gateway(ike::Order::RekeyChild(gateway_spi(&world), child));
+        world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), child));
         world.settle();
         assert_eq!(world.gateway.records.all().len(), 1, "round {round}");
         assert_eq!(world.client.ike_keys().count(), 1, "round {round}");
@@ -290,16 +293,16 @@ fn two_hundred_rekeys_leave_nothing_behind() {
     world.assert_retransmissions_are_exact();
 }
 
-/// Both ask before either has heard of the other: one pair stays, whoever had the lowest nonce.
+/// Both sides rekey simultaneously. One SA pair remains, whichever side had the lowest nonce.
 //= test IK-74
 #[test]
-fn crossing_child_rekeys() {
+fn child_rekey_collision_leaves_one_child() {
     for seed in 0..24 {
         let mut world = World::new(config(), policy(), seed);
         world.settle();
         let (ours, theirs) = (world.client.children()[0].spi_in, world.established()[0].children[0].spi_in);
-        world.order(Order::RekeyChild(ours));
-        world.order_gateway(ike::Order::RekeyChild(gateway_spi(&world), theirs));
+        world.client_command(ClientCommand::RekeyChild(ours));
+        world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), theirs));
         if seed % 2 == 0 {
             world.deliver_to_client()
         } else {
@@ -318,12 +321,12 @@ fn crossing_child_rekeys() {
 
 //= test IK-75
 #[test]
-fn crossing_ike_rekeys() {
+fn ike_rekey_collision_leaves_one_ike_sa() {
     for seed in 0..24 {
         let mut world = World::new(config(), policy(), seed);
         world.settle();
-        world.order(Order::RekeyIke);
-        world.order_gateway(ike::Order::RekeyIke(gateway_spi(&world)));
+        world.client_command(ClientCommand::RekeyIke);
+        world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world)));
         if seed % 2 == 0 {
             world.deliver_to_client()
         } else {
@@ -337,19 +340,19 @@ fn crossing_ike_rekeys() {
         assert_eq!(world.gateway.records.all().len(), 1, "seed {seed}: {:?}", world.gateway.events);
         assert_eq!(world.client.ike_keys().count(), 1, "seed {seed}: {:?}", world.events);
         world.assert_children_agree();
-        world.order(Order::Liveness);
+        world.client_command(ClientCommand::Liveness);
         world.settle();
         assert_eq!(world.events.last(), Some(&Event::Alive), "seed {seed}");
         world.assert_retransmissions_are_exact();
     }
 }
 
-/// A message that no SA of ours has, or that was changed on the way, changes nothing.
+/// A message that matches no SA or was modified in transit has no effect.
 //= test IK-96
 #[test]
 fn damaged_messages_change_nothing() {
     let mut world = World::up(config(), policy());
-    world.order(Order::Liveness);
+    world.client_command(ClientCommand::Liveness);
     world.deliver_to_gateway();
     let mut answer = world.to_client.pop_front().unwrap();
     (answer.local, answer.peer) = (answer.peer, answer.local);
@@ -359,7 +362,7 @@ fn damaged_messages_change_nothing() {
         answer.octets[at] ^= 0x10;
         let (now, events) = (world.now, world.events.len());
         if let Ok(output) = world.client.handle(&answer, now, &mut world.rng) {
-            // Flags and versions that are to be ignored are authenticated too.
+            // Even the flags and version fields that are ignored are authenticated.
             panic!("octet {at}: {output:?} {:?}", Header::peek(&answer.octets));
         }
         assert_eq!(world.events.len(), events);

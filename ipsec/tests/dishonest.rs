@@ -1,4 +1,4 @@
-//! A gateway that cheats: what the client does when the other side is not who it says, or takes what was not offered.
+//! Tests the client against a gateway that fails authentication or selects something that was not offered.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;
@@ -11,7 +11,7 @@ use crypto::Secret;
 use crypto::cipher::{Cipher, OpenKey, SealKey};
 use crypto::kex::{Group, PrivateKey};
 use crypto::rng::SeededRng;
-use ipsec::client::{Client, End, Event, Output};
+use ipsec::client::{Client, EndReason, Event, Output};
 use ipsec::datagram::Datagram;
 use ipsec::ike::keys::{self, IntAuth, Nonces};
 use ipsec::policy::{EspProposal, Identity, IkeProposal, Selector};
@@ -19,9 +19,9 @@ use ipsec::record::{IkeKeys, IkeSuite};
 use ipsec::types::{ChildSpi, Millis, Spi};
 use ipsec::wire::*;
 
-/// How it cheats.
+/// The gateway's misbehavior.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Trick {
+enum Misbehavior {
     None,
     WrongAuth,
     OtherIdentity,
@@ -34,14 +34,14 @@ enum Trick {
 
 const SPI_R: Spi = Spi(0x0123_4567_89ab_cdef);
 
-/// What the client made of it: its events, and the requests that it sent after IKE_AUTH.
+/// The client's events, and the requests that it sent after IKE_AUTH.
 struct Outcome {
     client: Client,
     events: Vec<Event>,
     after: Vec<Payloads>,
 }
 
-fn meet(trick: Trick) -> Outcome {
+fn connect(misbehavior: Misbehavior) -> Outcome {
     let mut rng = SeededRng::new(3);
     let network = Selector::addresses("10.10.0.0".parse().unwrap(), "10.10.0.255".parse().unwrap());
     let config = ipsec::client::Config { remote_ts: vec![network], ..config() };
@@ -54,13 +54,13 @@ fn meet(trick: Trick) -> Outcome {
     let shared = private.agree(&first.payloads.ke().unwrap().data).unwrap();
     let nonce_i = first.payloads.nonce().unwrap().0.clone();
     let nonce_r = Nonce::random(&mut rng);
-    let taken = match trick {
-        Trick::IkeProposalNotOffered => IkeProposal { protection: aead(Cipher::AesGcm128), ..suite },
+    let taken = match misbehavior {
+        Misbehavior::IkeProposalNotOffered => IkeProposal { protection: aead(Cipher::AesGcm128), ..suite },
         _ => suite,
     };
     let header = Header { spi_r: SPI_R, ..first.header.reply() };
     let answer = Message::new(header)
-        .with(Sa::answer(Proposal::ike(1, None, &taken)))
+        .with(Sa::response(Proposal::ike(1, None, &taken)))
         .with(Ke::new(suite.group, private.public()))
         .with(nonce_r.clone())
         .emit();
@@ -71,29 +71,30 @@ fn meet(trick: Trick) -> Outcome {
     let ike = IkeSuite::from(suite);
     let nonces = Nonces { initiator: &nonce_i, responder: &nonce_r.0 };
     let keys = keys::initial(ike, &shared, nonces, first.header.spi_i, SPI_R);
-    let (mut seal, open) = ours(ike, &keys, &mut rng);
-    let (auth_header, asked) = read(&auth.octets, &open);
+    let (mut seal, open) = responder_keys(ike, &keys, &mut rng);
+    let (auth_header, auth_request) = read(&auth.octets, &open);
 
-    let identity = match trick {
-        Trick::OtherIdentity => Identity::parse("evil.example.org"),
+    let identity = match misbehavior {
+        Misbehavior::OtherIdentity => Identity::parse("evil.example.org"),
         _ => Identity::parse("gw.example.org"),
     };
     let id_r = Id::new(&identity);
-    let psk = Secret::from_slice(if trick == Trick::WrongAuth { b"a guess" } else { PSK });
-    let no_further = IntAuth::default();
-    let value = keys::auth_psk(suite.prf, &psk, &answer, &nonce_i, &keys.pr, &id_r.body(), &no_further);
-    let cipher = if trick == Trick::EspProposalNotOffered { Cipher::AesGcm256 } else { Cipher::AesGcm128 };
+    let psk = Secret::from_slice(if misbehavior == Misbehavior::WrongAuth { b"a guess" } else { PSK });
+    let no_int_auth = IntAuth::default();
+    let value = keys::auth_psk(suite.prf, &psk, &answer, &nonce_i, &keys.pr, &id_r.body(), &no_int_auth);
+    let cipher =
+        if misbehavior == Misbehavior::EspProposalNotOffered { Cipher::AesGcm256 } else { Cipher::AesGcm128 };
     let esp = EspProposal::new(aead(cipher), None, Some(false));
-    let spi = ChildSpi(if trick == Trick::ReservedSpi { 255 } else { 0x5000 });
+    let spi = ChildSpi(if misbehavior == Misbehavior::ReservedSpi { 255 } else { 0x5000 });
     let host = |text: &str| Selector::host(text.parse().unwrap());
     let narrow = vec![host("10.99.0.1")];
-    let net = vec![host(if trick == Trick::WiderSelectors { "10.11.0.1" } else { "10.10.0.1" })];
-    assert!(asked.sa().is_some() && asked.ts_i().is_some());
+    let net = vec![host(if misbehavior == Misbehavior::WiderSelectors { "10.11.0.1" } else { "10.10.0.1" })];
+    assert!(auth_request.sa().is_some() && auth_request.ts_i().is_some());
     let mut reply = Payloads::default().with(Payload::IdR(id_r));
-    if trick != Trick::NoAuth {
+    if misbehavior != Misbehavior::NoAuth {
         reply.push(Auth { method: AuthMethod::SHARED_KEY, data: value.as_bytes().to_vec() });
     }
-    reply.push(Sa::answer(Proposal::esp(1, spi, &esp, false)));
+    reply.push(Sa::response(Proposal::esp(1, spi, &esp, false)));
     reply.push(Payload::TsI(Ts::new(narrow)));
     reply.push(Payload::TsR(Ts::new(net)));
     let octets =
@@ -111,13 +112,14 @@ fn meet(trick: Trick) -> Outcome {
 
 fn deliver(client: &mut Client, events: &mut Vec<Event>, octets: Vec<u8>, rng: &mut SeededRng) -> Output {
     let (local, gateway): (SocketAddr, SocketAddr) = client.path();
-    let output =
-        client.handle(&Datagram::new(local, gateway, octets), Millis(1), rng).expect("a message for it");
+    let output = client
+        .handle(&Datagram::new(local, gateway, octets), Millis(1), rng)
+        .expect("the client accepts the message");
     events.extend(output.events.iter().cloned());
     output
 }
 
-fn ours(suite: IkeSuite, keys: &IkeKeys, rng: &mut SeededRng) -> (SealKey, OpenKey) {
+fn responder_keys(suite: IkeSuite, keys: &IkeKeys, rng: &mut SeededRng) -> (SealKey, OpenKey) {
     let (sent, came) = (keys.sent_by_responder(), keys.sent_by_initiator());
     let seal = SealKey::reference(suite.protection, sent.0.as_bytes(), sent.1.as_bytes(), 0, rng).unwrap();
     (seal, OpenKey::reference(suite.protection, came.0.as_bytes(), came.1.as_bytes()).unwrap())
@@ -129,10 +131,10 @@ fn read(octets: &[u8], open: &OpenKey) -> (Header, Payloads) {
     (message.header, payloads)
 }
 
-/// The honest case, so that the others fail for their reason only.
+/// The control case, which shows that the other tests fail only for their stated reason.
 #[test]
-fn without_a_trick_the_client_comes_up() {
-    let outcome = meet(Trick::None);
+fn client_connects_to_correct_gateway() {
+    let outcome = connect(Misbehavior::None);
     assert!(outcome.client.is_up() && outcome.after.is_empty(), "{:?}", outcome.events);
     assert_eq!(outcome.client.children().len(), 1);
 }
@@ -140,36 +142,47 @@ fn without_a_trick_the_client_comes_up() {
 //= test IK-42
 //= test IK-53
 #[test]
-fn a_gateway_that_does_not_know_the_secret_or_is_another() {
-    for trick in [Trick::WrongAuth, Trick::OtherIdentity] {
-        let outcome = meet(trick);
-        assert_eq!(outcome.client.ended(), Some(End::NotAuthentic), "{trick:?}");
-        assert_eq!(outcome.events, [Event::Down(End::NotAuthentic)], "{trick:?}: it never came up");
-        let [told] = &outcome.after[..] else { panic!("{trick:?}: one request") };
-        assert!(told.has_notify(NotifyType::AUTHENTICATION_FAILED), "{trick:?}: the gateway is told");
+fn client_rejects_wrong_auth_or_identity() {
+    for misbehavior in [Misbehavior::WrongAuth, Misbehavior::OtherIdentity] {
+        let outcome = connect(misbehavior);
+        assert_eq!(outcome.client.ended(), Some(EndReason::NotAuthentic), "{misbehavior:?}");
+        assert_eq!(
+            outcome.events,
+            [Event::Down(EndReason::NotAuthentic)],
+            "{misbehavior:?}: it never came up"
+        );
+        let [request] = &outcome.after[..] else { panic!("{misbehavior:?}: one request") };
+        assert!(
+            request.has_notify(NotifyType::AUTHENTICATION_FAILED),
+            "{misbehavior:?}: the gateway is notified"
+        );
     }
-    let outcome = meet(Trick::NoAuth);
-    assert_eq!(outcome.client.ended(), Some(End::BadAnswer("IDr or AUTH is missing")));
+    let outcome = connect(Misbehavior::NoAuth);
+    assert_eq!(outcome.client.ended(), Some(EndReason::BadResponse("IDr or AUTH is missing")));
 }
 
 //= test IK-39
 #[test]
-fn an_answer_that_was_not_offered_is_torn_down() {
-    let outcome = meet(Trick::IkeProposalNotOffered);
-    assert!(matches!(outcome.client.ended(), Some(End::BadAnswer(_))), "{:?}", outcome.events);
-    for trick in [Trick::EspProposalNotOffered, Trick::WiderSelectors, Trick::ReservedSpi] {
-        let outcome = meet(trick);
-        assert!(outcome.client.children().is_empty(), "{trick:?}");
-        let [told] = &outcome.after[..] else { panic!("{trick:?}: one request, {:?}", outcome.events) };
-        assert!(told.deletes().any(|delete| *delete == Delete::Ike), "{trick:?}");
-        assert_eq!(outcome.client.ended(), Some(End::WeDeleted), "{trick:?}");
+fn client_rejects_selection_that_was_not_offered() {
+    let outcome = connect(Misbehavior::IkeProposalNotOffered);
+    assert!(matches!(outcome.client.ended(), Some(EndReason::BadResponse(_))), "{:?}", outcome.events);
+    for misbehavior in
+        [Misbehavior::EspProposalNotOffered, Misbehavior::WiderSelectors, Misbehavior::ReservedSpi]
+    {
+        let outcome = connect(misbehavior);
+        assert!(outcome.client.children().is_empty(), "{misbehavior:?}");
+        let [request] = &outcome.after[..] else {
+            panic!("{misbehavior:?}: one request, {:?}", outcome.events)
+        };
+        assert!(request.deletes().any(|delete| *delete == Delete::Ike), "{misbehavior:?}");
+        assert_eq!(outcome.client.ended(), Some(EndReason::WeDeleted), "{misbehavior:?}");
     }
 }
 
-/// Somebody in between answers in clear: a group that was not offered, or the one that we have sent already.
+/// An on-path attacker sends INVALID_KE_PAYLOAD with a group that was not offered or was already sent.
 //= test IK-23
 #[test]
-fn a_weaker_group_is_not_taken() {
+fn client_ignores_group_downgrade() {
     for group in [GroupId::MODP_1024, GroupId::MODP_2048, GroupId::of(Group::Ecp256)] {
         let mut rng = SeededRng::new(4);
         let ike = vec![ike_suite(), IkeProposal { group: Group::Curve25519, ..ike_suite() }];
@@ -182,13 +195,13 @@ fn a_weaker_group_is_not_taken() {
             client.handle(&Datagram::new(local, gateway, octets), Millis(1), &mut rng).is_err(),
             "{group}"
         );
-        assert_eq!(client.ended(), None, "it still waits for the gateway");
+        assert_eq!(client.ended(), None, "the client still waits for the gateway");
     }
 }
 
 //= test IK-21
 #[test]
-fn cookies_without_end() {
+fn client_bounds_cookie_retries() {
     let mut rng = SeededRng::new(4);
     let (mut client, mut output) = Client::new(config(), Millis(0), &mut rng);
     let mut rounds = 0;
@@ -200,5 +213,5 @@ fn cookies_without_end() {
         rounds += 1;
         assert!(rounds < 20, "bounded");
     }
-    assert_eq!(client.ended(), Some(End::TooManyRounds));
+    assert_eq!(client.ended(), Some(EndReason::TooManyRounds));
 }

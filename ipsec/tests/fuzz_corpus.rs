@@ -1,4 +1,4 @@
-//! Every input that the fuzzer found worth keeping, through every entry point: no panic, without a fuzzer.
+//! Replays the stored fuzz corpus through the entry points, without a fuzzer. Nothing may panic.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 #[path = "common/cases.rs"]
@@ -23,11 +23,11 @@ fn corpus_has_the_seeds_of_our_encoder() {
 }
 
 #[test]
-fn the_kept_corpus_breaks_nothing() {
+fn stored_corpus_causes_no_panic() {
     replay::all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz"), &entry::ALL);
 }
 
-/// A crash of one may hide in another: they share their parsers.
+/// The targets share parsers, so an input for one may crash another.
 #[test]
 fn each_input_is_also_a_datagram_and_a_chain() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");

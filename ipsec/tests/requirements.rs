@@ -1,5 +1,5 @@
-//! Requirements that a well-behaved client never puts to the test: what the gateway does when a peer that knows the
-//! keys, or is about to, says something unusual.
+//! Requirements that a well-behaved client never exercises: the gateway's handling of unusual messages, before and
+//! after authentication.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;
@@ -17,7 +17,7 @@ use ipsec::record::ChildPhase;
 use ipsec::types::{ChildSpi, MessageId, Millis, Spi};
 use ipsec::wire::*;
 
-/// An IKE_SA_INIT request with an SA payload of the test's choice.
+/// Builds an IKE_SA_INIT request with the given SA payload.
 fn init(sa: Sa, group: Group) -> Message {
     let mut rng = SeededRng::new(5);
     let header = Header {
@@ -32,8 +32,8 @@ fn init(sa: Sa, group: Group) -> Message {
     Message::new(header).with(sa).with(Ke::new(group, private.public())).with(Nonce::random(&mut rng))
 }
 
-/// What the gateway says to it.
-fn told(policy: ipsec::policy::Gateway, request: &Message) -> Payloads {
+/// Returns the gateway's response to `request`.
+fn response_to(policy: ipsec::policy::Gateway, request: &Message) -> Payloads {
     let datagram = Datagram::new(local(), "198.51.100.7:500".parse().unwrap(), request.emit());
     let mut gateway = Gateway::new(policy, 1);
     let replies = gateway.handle(&datagram, Millis(1));
@@ -41,16 +41,16 @@ fn told(policy: ipsec::policy::Gateway, request: &Message) -> Payloads {
     Message::parse(&reply.octets).unwrap().payloads
 }
 
-/// Padded with a vendor ID to sizes that must and should be understood.
+/// The requests are padded with a vendor ID to the sizes that MUST and SHOULD be accepted.
 //= test IK-1
 #[test]
-fn messages_of_1280_and_3000_octets() {
+fn messages_of_1280_and_3000_octets_are_accepted() {
     for size in [1_280, 3_000] {
-        let mut request = init(Sa::answer(Proposal::ike(1, None, &ike_suite())), Group::Ecp256);
+        let mut request = init(Sa::response(Proposal::ike(1, None, &ike_suite())), Group::Ecp256);
         let missing = size - request.emit().len() - 4;
         request.payloads.push(Vendor(vec![7; missing]));
         assert_eq!(request.emit().len(), size);
-        assert!(told(policy(), &request).sa().is_some(), "{size}");
+        assert!(response_to(policy(), &request).sa().is_some(), "{size}");
     }
 }
 
@@ -58,13 +58,13 @@ fn offer(transforms: Vec<Transform>) -> Proposal {
     Proposal { number: 1, protocol: ProtocolId::IKE, spi: vec![], transforms }
 }
 
-/// Each offer has one proposal; `None`: it is not acceptable.
+/// Each offer has one proposal. The expected value is the number of selected transforms, or `None` if it is refused.
 //= test IK-32
 //= test IK-33
 //= test IK-36
 //= test IK-37
 #[test]
-fn offers_of_every_kind() {
+fn only_complete_supported_proposals_are_accepted() {
     let cbc_suite = IkeProposal { protection: cbc(Cipher::AesCbc256, Integ::HmacSha256_128), ..ike_suite() };
     let mut policy = policy();
     policy.connections[0].ike = vec![ike_suite(), cbc_suite];
@@ -95,7 +95,7 @@ fn offers_of_every_kind() {
         ("no PRF", vec![encr(), ke()], None),
         ("an unknown type", vec![encr(), prf(), ke(), Transform::new(TransformType(200), 1)], None),
         (
-            "unknown transforms beside",
+            "additional unknown transforms",
             vec![
                 Transform::new(TransformType::ENCR, 999),
                 encr(),
@@ -106,23 +106,19 @@ fn offers_of_every_kind() {
             Some(3),
         ),
         ("a cipher with an unknown attribute", vec![odd(encr()), prf(), ke()], None),
-        ("the same beside a good one", vec![odd(encr()), encr(), prf(), ke()], Some(3)),
+        ("an unknown attribute and a valid alternative", vec![odd(encr()), encr(), prf(), ke()], Some(3)),
         (
             "a key length missing",
             vec![Transform::new(TransformType::ENCR, EncrId::AES_GCM_16.0), prf(), ke()],
             None,
         ),
-        (
-            "a choice of everything",
-            vec![encr(), cbc(), prf(), Transform::prf(Prf::HmacSha256), ke()],
-            Some(3),
-        ),
+        ("several alternatives", vec![encr(), cbc(), prf(), Transform::prf(Prf::HmacSha256), ke()], Some(3)),
     ] {
-        let offered = Sa::answer(offer(transforms));
-        let answer = told(policy.clone(), &init(offered.clone(), Group::Ecp256));
+        let offered = Sa::response(offer(transforms));
+        let answer = response_to(policy.clone(), &init(offered.clone(), Group::Ecp256));
         match (answer.sa(), taken) {
             (Some(sa), Some(count)) => {
-                assert!(sa.answers(&offered), "{why}: {sa:?}");
+                assert!(sa.matches_offer(&offered), "{why}: {sa:?}");
                 assert_eq!(sa.accepted().unwrap().transforms.len(), count, "{why}: {sa:?}");
             }
             (None, None) => assert!(answer.has_notify(NotifyType::NO_PROPOSAL_CHOSEN), "{why}: {answer:?}"),
@@ -131,28 +127,28 @@ fn offers_of_every_kind() {
     }
 }
 
-/// The second of two proposals is taken under its own number.
+/// The response keeps the number of the second of two proposals.
 //= test IK-32
 #[test]
-fn the_number_of_the_proposal_comes_back() {
+fn response_keeps_proposal_number() {
     let other = IkeProposal { protection: aead(Cipher::ChaCha20Poly1305), ..ike_suite() };
     let offered = Sa::new(vec![Proposal::ike(1, None, &other), Proposal::ike(2, None, &ike_suite())]);
-    let answer = told(policy(), &init(offered.clone(), Group::Ecp256));
+    let answer = response_to(policy(), &init(offered.clone(), Group::Ecp256));
     assert_eq!(answer.sa().unwrap().accepted().unwrap().number, 2);
-    assert!(answer.sa().unwrap().answers(&offered));
+    assert!(answer.sa().unwrap().matches_offer(&offered));
 }
 
-/// MODP-1024 is taken where the configuration names it alone, the others nowhere.
+/// MODP-1024 is accepted only if it is configured; the other two never are.
 //= test IK-30
 #[test]
-fn weak_groups_are_never_taken() {
+fn weak_groups_are_refused() {
     for group in [GroupId::MODP_768, GroupId::MODP_1024, GroupId::MODP_1536] {
         let transforms = vec![
             Transform::encr(Cipher::AesGcm256),
             Transform::prf(Prf::HmacSha384),
             Transform::new(TransformType::KE, group.0),
         ];
-        let mut request = init(Sa::answer(offer(transforms)), Group::Ecp256);
+        let mut request = init(Sa::response(offer(transforms)), Group::Ecp256);
         request.payloads = request
             .payloads
             .iter()
@@ -161,14 +157,14 @@ fn weak_groups_are_never_taken() {
                 other => other.clone(),
             })
             .collect();
-        assert!(told(policy(), &request).has_notify(NotifyType::NO_PROPOSAL_CHOSEN), "{group}");
+        assert!(response_to(policy(), &request).has_notify(NotifyType::NO_PROPOSAL_CHOSEN), "{group}");
     }
 }
 
 fn rekey_of_the_ike_sa(transforms: Vec<Transform>) -> Payloads {
     let mut rng = SeededRng::new(6);
     let proposal = Proposal { spi: 77u64.to_be_bytes().to_vec(), ..offer(transforms) };
-    Payloads::default().with(Sa::answer(proposal)).with(Nonce::random(&mut rng))
+    Payloads::default().with(Sa::response(proposal)).with(Nonce::random(&mut rng))
 }
 
 //= test IK-37
@@ -180,7 +176,7 @@ fn an_ike_rekey_without_a_key_exchange_is_refused() {
         vec![encr.clone(), prf.clone(), Transform::new(TransformType::KE, 0)],
     ] {
         let mut world = World::up(config(), policy());
-        let answer = world.say(ExchangeType::CREATE_CHILD_SA, rekey_of_the_ike_sa(transforms));
+        let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, rekey_of_the_ike_sa(transforms));
         assert!(answer.has_notify(NotifyType::NO_PROPOSAL_CHOSEN), "{answer:?}");
         assert_eq!(world.gateway.records.all().len(), 1);
     }
@@ -188,18 +184,18 @@ fn an_ike_rekey_without_a_key_exchange_is_refused() {
 
 //= test IK-61
 #[test]
-fn cfg_set_is_acknowledged_without_taking_anything() {
+fn cfg_set_gets_empty_ack() {
     let mut world = World::up(config(), policy());
-    let wish = ConfigAttribute::Ip4Address(Some([10, 99, 0, 200].into()));
-    let set = Payloads::default().with(Config::new(ConfigType::CFG_SET, vec![wish]));
-    let answer = world.say(ExchangeType::INFORMATIONAL, set);
+    let address = ConfigAttribute::Ip4Address(Some([10, 99, 0, 200].into()));
+    let set = Payloads::default().with(Config::new(ConfigType::CFG_SET, vec![address]));
+    let answer = world.send_request(ExchangeType::INFORMATIONAL, set);
     assert_eq!(answer.config(), Some(&Config::new(ConfigType::CFG_ACK, vec![])));
     assert_eq!(answer.len(), 1);
 }
 
 //= test IK-62
 #[test]
-fn cp_stands_before_sa() {
+fn cp_precedes_sa() {
     let mut world = World::new(config(), policy(), 2);
     for _ in 0..2 {
         world.deliver_to_gateway();
@@ -221,49 +217,49 @@ fn leases_follow_the_rekeyed_ike_sa_and_end_with_it() {
     let mut world = World::up(config(), policy());
     let leased = world.established()[0].inner_addresses.clone();
     assert_eq!(leased.len(), 2);
-    world.order(ipsec::client::Order::RekeyIke);
+    world.client_command(ipsec::client::ClientCommand::RekeyIke);
     world.settle();
     let records = world.gateway.records.all();
     assert_eq!((records.len(), &records[0].inner_addresses), (1, &leased));
-    world.order(ipsec::client::Order::Delete);
+    world.client_command(ipsec::client::ClientCommand::Delete);
     world.settle();
-    assert!(world.gateway.records.all().is_empty(), "and with the record its leases");
+    assert!(world.gateway.records.all().is_empty(), "the leases are released with the record");
 }
 
-/// From the moment that our Delete is decided the child carries nothing and its SPI is nobody else's.
+/// Once our Delete is committed, the Child SA carries no traffic but its SPI stays reserved.
 //= test IK-85
 #[test]
 fn a_child_being_deleted_is_not_used_and_keeps_its_spi() {
     let mut world = World::up(config(), policy());
     let record = world.established().pop().unwrap();
     let spi = record.children[0].spi_in;
-    world.order_gateway(ike::Order::TerminateChild(record.spi, spi));
-    let child = world.established()[0].child(spi).cloned().expect("until the peer has answered");
+    world.gateway_command(ike::SaCommand::TerminateChild(record.spi, spi));
+    let child = world.established()[0].child(spi).cloned().expect("it exists until the peer responds");
     assert!(matches!(child.phase, ChildPhase::Closing { .. }));
     assert!(ike::View::child_spi_taken(&world.gateway.records, spi));
-    // A rekey of it comes too late.
+    // It can no longer be rekeyed.
     let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
     let everything = || Ts::new(world.client.children()[0].remote_ts.clone());
     let rekey = Payloads::default()
         .with(Notify::about_child(NotifyType::REKEY_SA, child.spi_out))
-        .with(Sa::answer(Proposal::esp(1, ChildSpi(0x7000), &suite, true)))
+        .with(Sa::response(Proposal::esp(1, ChildSpi(0x7000), &suite, true)))
         .with(Nonce(vec![4; 32]))
         .with(Payload::TsI(everything()))
         .with(Payload::TsR(everything()));
-    let answer = world.say(ExchangeType::CREATE_CHILD_SA, rekey);
+    let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, rekey);
     assert!(answer.has_notify(NotifyType::TEMPORARY_FAILURE), "{answer:?}");
     world.settle();
     assert!(!ike::View::child_spi_taken(&world.gateway.records, spi));
 }
 
-/// Each is a bad request on an SA whose peer is known: it gets an answer that says so.
+/// Each invalid request on an authenticated IKE SA gets the matching error notify.
 //= test IK-88
 #[test]
 fn bad_requests_get_an_error() {
     let nonce = || Nonce(vec![4; 32]);
     let esp = |spi: u32| {
         let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
-        Sa::answer(Proposal::esp(1, ChildSpi(spi), &suite, true))
+        Sa::response(Proposal::esp(1, ChildSpi(spi), &suite, true))
     };
     let host = |text: &str| Ts::new(vec![Selector::host(text.parse().unwrap())]);
     for (why, exchange, payloads, error) in [
@@ -306,7 +302,7 @@ fn bad_requests_get_an_error() {
             NotifyType::INVALID_SYNTAX,
         ),
         (
-            "a child that nobody knows",
+            "an unknown Child SA",
             ExchangeType::CREATE_CHILD_SA,
             Payloads::default()
                 .with(Notify::about_child(NotifyType::REKEY_SA, ChildSpi(0x4711)))
@@ -318,45 +314,45 @@ fn bad_requests_get_an_error() {
         ("an unknown exchange", ExchangeType(99), Payloads::default(), NotifyType::INVALID_SYNTAX),
     ] {
         let mut world = World::up(config(), policy());
-        let answer = world.say(exchange, payloads);
+        let answer = world.send_request(exchange, payloads);
         assert_eq!(answer.error().map(|notify| notify.kind), Some(error), "{why}");
-        assert_eq!(answer.len(), 1, "{why}: nothing else is told");
+        assert_eq!(answer.len(), 1, "{why}: the response has only the error");
     }
 }
 
 //= test IK-91
 #[test]
-fn what_the_peer_does_not_support_is_noted() {
+fn peer_capabilities_are_recorded() {
     let world = World::up(config(), policy());
     let supports = world.established()[0].peer_supports;
-    assert!(!supports.tfc_padding, "our client cannot cut it off and says so");
+    assert!(!supports.tfc_padding, "our client announces that it does not support TFC padding");
     assert!(!supports.non_first_fragments);
 }
 
 //= test IK-92
 //= test IK-93
 #[test]
-fn compression_and_transport_mode_are_not_answered() {
+fn ipcomp_and_transport_mode_are_declined() {
     let mut world = World::up(config(), policy());
     let child = world.established()[0].children[0].clone();
     let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
     let request = Payloads::default()
         .with(Notify::new(NotifyType::IPCOMP_SUPPORTED, vec![0x12, 0x34, 2]))
         .with(Notify::bare(NotifyType::USE_TRANSPORT_MODE))
-        .with(Sa::answer(Proposal::esp(1, ChildSpi(0x7000), &suite, true)))
+        .with(Sa::response(Proposal::esp(1, ChildSpi(0x7000), &suite, true)))
         .with(Nonce(vec![4; 32]))
         .with(Payload::TsI(Ts::new(child.remote_ts.clone())))
         .with(Payload::TsR(Ts::new(child.local_ts.clone())));
-    let answer = world.say(ExchangeType::CREATE_CHILD_SA, request);
+    let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, request);
     assert!(answer.sa().is_some(), "a child in tunnel mode: {answer:?}");
     assert_eq!(answer.notifies().count(), 0, "{answer:?}");
     assert_eq!(world.established()[0].children.len(), 2);
 }
 
-/// The same address, the same SPI of theirs, even the same nonce; only the port differs, and our SPI.
+/// The clients have the same address, SPI and nonce. Only their ports and our SPIs differ.
 //= test IK-100
 #[test]
-fn two_clients_behind_one_nat() {
+fn two_clients_behind_one_nat_get_separate_sas() {
     let mut gateway = Gateway::new(policy(), 1);
     let mut clients = Vec::new();
     for (port, name) in [(40_001, "alice@example.org"), (40_002, "bob@example.org")] {
@@ -372,8 +368,8 @@ fn two_clients_behind_one_nat() {
         let (mut client, mut output) = ipsec::client::Client::new(config, Millis(0), &mut rng);
         for _ in 0..2 {
             let sent = output.datagrams.pop().expect("a request");
-            let came = Datagram::new(sent.peer, sent.local, sent.octets);
-            let reply = gateway.handle(&came, Millis(0)).pop().expect("a reply");
+            let received = Datagram::new(sent.peer, sent.local, sent.octets);
+            let reply = gateway.handle(&received, Millis(0)).pop().expect("a reply");
             output =
                 client.handle(&Datagram::new(local, reply.local, reply.octets), Millis(0), &mut rng).unwrap();
         }
@@ -388,12 +384,12 @@ fn two_clients_behind_one_nat() {
     assert_ne!(clients[0].addresses(), clients[1].addresses());
 }
 
-/// The client's tunnel against the gateway's packet path: in UDP, without it, and back.
+/// Tests the client's tunnel against the gateway's datapath: inbound with and without UDP, and outbound.
 //= test IK-97
 //= test CL-44
 //= test ES-28
 #[test]
-fn esp_with_and_without_udp() {
+fn esp_is_accepted_with_and_without_udp() {
     use ipsec::esp::{Arrival, ChildStats, Flow, Install, Origin, Replay, Table};
     use ipsec::record::Block;
     use ipsec::types::{Epoch, EspSeq, Segment};
@@ -437,5 +433,5 @@ fn esp_with_and_without_udp() {
     let mut packet = vec![0; sealer.sealed_len(back.len())];
     let len = sealer.seal(&back, &mut packet).unwrap();
     assert_eq!(world.client.open(&mut packet[..len], world.now), Some(&back[..]));
-    assert_eq!(world.client.open(&mut packet[..len], world.now), None, "and once only");
+    assert_eq!(world.client.open(&mut packet[..len], world.now), None, "a replay is rejected");
 }

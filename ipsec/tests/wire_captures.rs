@@ -1,5 +1,5 @@
-//! The parser against captures of other implementations and against the messages of `common::cases`: what is well-formed is
-//! understood to the last octet, what is malformed is refused for the right reason.
+//! Tests the parser against captures of other implementations and the messages of `common::cases`. Well-formed messages
+//! must parse without loss, and malformed ones must fail with the right error.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;
@@ -13,39 +13,39 @@ use ipsec::spec::PORT_NAT_T;
 use ipsec::types::{ChildSpi, MessageId, Spi};
 use ipsec::wire::*;
 
-/// What became of one frame of a capture.
+/// The result of parsing one captured frame.
 #[derive(Debug, PartialEq)]
-enum Seen {
+enum Parsed {
     Message(Box<Message>),
     Refused(ParseError),
     Other(Class),
 }
 
-fn seen(path: &Path) -> Vec<Seen> {
-    let judge = |frame| match frame {
-        Frame::Esp(packet) => Seen::Other(classify_esp(&packet)),
+fn parse_capture(path: &Path) -> Vec<Parsed> {
+    let parse = |frame| match frame {
+        Frame::Esp(packet) => Parsed::Other(classify_esp(&packet)),
         Frame::Udp { from, to, payload } => {
             let nat_t = from == PORT_NAT_T || to == PORT_NAT_T;
             match classify(if nat_t { Port::NatT } else { Port::Ike }, &payload) {
                 Class::Ike { at } => match Message::parse(&payload[at..]) {
-                    Ok(message) => Seen::Message(Box::new(message)),
-                    Err(error) => Seen::Refused(error),
+                    Ok(message) => Parsed::Message(Box::new(message)),
+                    Err(error) => Parsed::Refused(error),
                 },
-                other => Seen::Other(other),
+                other => Parsed::Other(other),
             }
         }
     };
-    pcap::read(path).into_iter().map(judge).collect()
+    pcap::read(path).into_iter().map(parse).collect()
 }
 
 fn messages(path: &Path) -> Vec<Message> {
-    let all = seen(path);
+    let all = parse_capture(path);
     all.into_iter()
-        .filter_map(|one| if let Seen::Message(message) = one { Some(*message) } else { None })
+        .filter_map(|one| if let Parsed::Message(message) = one { Some(*message) } else { None })
         .collect()
 }
 
-/// One line a message: exchange, ID, direction, payload types, and the first payload inside SK.
+/// Summarizes a message in one line: exchange, ID, direction, payload types, and the first payload inside SK.
 fn summary(message: &Message) -> String {
     let header = &message.header;
     let kinds: Vec<String> = message.payloads.iter().map(|payload| payload.kind().to_string()).collect();
@@ -55,11 +55,11 @@ fn summary(message: &Message) -> String {
     format!("{} {} {arrow} {}", header.exchange, header.message_id, all.join(" "))
 }
 
-/// A session of two other implementations, from the cookie to the delete.
+/// A session between two other implementations, from the cookie to the Delete.
 //= test IK-2
 //= test IK-13
 #[test]
-fn a_whole_session() {
+fn captured_session_parses() {
     let Some(path) = common::vectors("pcap/tcpdump/ikev2four.pcap") else { return };
     let session = messages(&path);
     let lines: Vec<String> = session.iter().map(summary).collect();
@@ -78,29 +78,29 @@ fn a_whole_session() {
     assert_eq!(lines[..10], expected);
     assert_eq!(lines.len(), 21);
     assert_eq!(lines[20], "INFORMATIONAL 0 -> SK(DELETE)");
-    // The cookie comes back as the first payload, all else unchanged.
+    // The cookie is returned as the first payload, with the other payloads unchanged.
     let cookie = session[1].payloads.notify(NotifyType::COOKIE).unwrap();
     assert_eq!(session[2].payloads.notify(NotifyType::COOKIE), Some(cookie));
     assert_eq!(session[2].payloads.sa(), session[0].payloads.sa());
     assert_eq!(session[2].payloads.nonce(), session[0].payloads.nonce());
     let answer = session[3].payloads.sa().unwrap();
-    assert!(answer.answers(session[2].payloads.sa().unwrap()), "{answer:?}");
+    assert!(answer.matches_offer(session[2].payloads.sa().unwrap()), "{answer:?}");
     assert!(!session[2].header.spi_i.is_zero() && session[2].header.spi_r.is_zero());
 }
 
 #[test]
-fn an_initial_exchange_of_a_real_client() {
+fn captured_client_init_parses() {
     let Some(path) = common::vectors("pcap/zeek-spicy-ipsec/ipsec_client.pcap") else { return };
     let [request, reply] = &messages(&path)[..] else { panic!("two messages") };
     assert_eq!(summary(request), "IKE_SA_INIT 0 -> SA KE NONCE NOTIFY NOTIFY VENDOR VENDOR VENDOR VENDOR");
-    assert!(reply.payloads.sa().unwrap().answers(request.payloads.sa().unwrap()));
+    assert!(reply.payloads.sa().unwrap().matches_offer(request.payloads.sa().unwrap()));
     assert!(request.payloads.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP));
     assert!(reply.payloads.nonce().is_some() && reply.payloads.ke().is_some());
 }
 
 //= test IK-9
 #[test]
-fn payloads_in_an_unusual_order() {
+fn payloads_in_unusual_order_parse() {
     let Some(path) = common::vectors("pcap/suricata-verify/ikev2-weak-dh.pcap") else { return };
     let [request] = &messages(&path)[..] else { panic!("one message") };
     assert_eq!(summary(request), "IKE_SA_INIT 0 -> NONCE KE SA");
@@ -110,7 +110,7 @@ fn payloads_in_an_unusual_order() {
 
 //= test ES-28
 #[test]
-fn esp_in_udp_and_beside_it() {
+fn captured_esp_is_classified_with_and_without_udp() {
     for (file, spi, count) in [
         ("pcap/tcpdump/espudp1.pcap", 0x1234_5678, 8),
         ("pcap/tcpdump/02-sunrise-sunset-esp.pcap", 0x1234_5678, 8),
@@ -118,12 +118,12 @@ fn esp_in_udp_and_beside_it() {
         ("pcap/zeek-spicy-ipsec/ipsec.cap", 0x1c0d_7b38, 9),
     ] {
         let Some(path) = common::vectors(file) else { continue };
-        let esp = Seen::Other(Class::Esp { spi: ChildSpi(spi) });
-        assert_eq!(seen(&path).iter().filter(|&one| *one == esp).count(), count, "{file}");
+        let esp = Parsed::Other(Class::Esp { spi: ChildSpi(spi) });
+        assert_eq!(parse_capture(&path).iter().filter(|&one| *one == esp).count(), count, "{file}");
     }
     let Some(path) = common::vectors("pcap/suricata-verify/eve-flow-esp.pcap") else { return };
-    let truncated = Seen::Other(Class::Drop(DropReason::EspTruncated));
-    assert!(seen(&path).iter().all(|one| *one == truncated), "SPI and sequence number only");
+    let truncated = Parsed::Other(Class::Drop(DropReason::EspTruncated));
+    assert!(parse_capture(&path).iter().all(|one| *one == truncated), "SPI and sequence number only");
 }
 
 //= test IK-3
@@ -149,16 +149,16 @@ fn malformed_messages_are_refused_for_the_right_reason() {
 fn captures_of_ikev1_are_refused_by_their_version() {
     for file in ["ikev1-certs", "ipsec-ikev1-isakmp-aggressive-mode", "ipsec-ikev1-isakmp-main-mode"] {
         let Some(path) = common::vectors(&format!("pcap/zeek-spicy-ipsec/{file}.pcap")) else { continue };
-        let all = seen(&path);
+        let all = parse_capture(&path);
         assert!(!all.is_empty(), "{file}");
-        let refused = Seen::Refused(ParseError::UnsupportedVersion(1));
+        let refused = Parsed::Refused(ParseError::UnsupportedVersion(1));
         assert!(all.iter().all(|one| *one == refused), "{file}: {all:?}");
     }
 }
 
-/// Every message in clear of every capture is understood without loss: what it emits is what came.
+/// Every unencrypted message of every capture is emitted exactly as it was parsed.
 #[test]
-fn captured_messages_are_emitted_as_they_came() {
+fn captured_messages_round_trip() {
     let Some(folder) = common::vectors("pcap") else { return };
     let mut checked = 0;
     for path in common::files(&folder) {
@@ -170,8 +170,8 @@ fn captured_messages_are_emitted_as_they_came() {
         for octets in octets {
             let Ok(message) = Message::parse(&octets) else { continue };
             if message.encrypted.is_none() {
-                let came = without_critical(octets);
-                assert_eq!(hex::encode(message.emit()), hex::encode(came), "{}", path.display());
+                let original = without_critical(octets);
+                assert_eq!(hex::encode(message.emit()), hex::encode(original), "{}", path.display());
                 checked += 1;
             }
         }
@@ -183,7 +183,7 @@ fn captured_messages_are_emitted_as_they_came() {
 //= test IK-94
 //= test IK-95
 #[test]
-fn the_message_of_rfc_7634() {
+fn rfc_7634_message_decrypts() {
     let Some(path) = common::vectors("rfc/rfc7634-chacha20poly1305.json") else { return };
     let vector: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     let field = |name: &str| hex::decode(vector["ikev2"][name].as_str().unwrap()).unwrap();
@@ -207,7 +207,8 @@ fn the_message_of_rfc_7634() {
     }
 }
 
-/// One sender marks known payloads critical, which means nothing and which we never send (RFC 7296, 2.5).
+/// Clears the critical bits. One sender sets them on known payloads, where they have no effect; we never do (RFC 7296,
+/// 2.5).
 fn without_critical(mut message: Vec<u8>) -> Vec<u8> {
     let mut at = 28;
     while at < message.len() {
@@ -218,7 +219,7 @@ fn without_critical(mut message: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn each_kind_of_payload_is_understood() {
+fn every_payload_type_round_trips() {
     for (name, _) in cases::payloads() {
         let message = cases::message(&[name]);
         assert_eq!(Message::parse(&message.emit()), Ok(message), "{name}");

@@ -1,5 +1,5 @@
-//! What holds for every message: emitted it parses back to itself, sealed it opens to itself, and no octets at all
-//! make a parser panic or return something that it would not emit again.
+//! Properties of all messages: they round-trip through `emit` and `parse` and through `seal` and `open`. No input makes
+//! a parser panic or return a value that does not round-trip.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod common;
@@ -51,7 +51,7 @@ proptest! {
         prop_assert_eq!(parsed.encrypted.unwrap().open(&octets, &open), Ok(message.payloads));
     }
 
-    /// Cut anywhere, a message is no message: the header tells its length.
+    /// Any truncation is detected, because the header contains the length.
     //= test IK-6
     #[test]
     fn a_truncated_message_is_refused(
@@ -66,7 +66,7 @@ proptest! {
         prop_assert!(refused);
     }
 
-    /// Cut inside, with the header's length set right: some payload ends early.
+    /// A truncated payload chain is detected even without the header's length.
     //= test IK-6
     #[test]
     fn a_truncated_chain_is_refused(payloads in arbitrary::payloads(), cut in any::<prop::sample::Index>()) {
@@ -85,7 +85,7 @@ proptest! {
             let _ = classify(port, &octets);
         }
         let _ = Message::parse(&octets);
-        let _ = esp::Inside::of(&octets);
+        let _ = esp::ParsedTrailer::parse(&octets);
         if let Ok(payloads) = Payloads::parse(PayloadType(first), &octets) {
             let mut out = Vec::new();
             payloads.emit(&mut out);
@@ -93,7 +93,7 @@ proptest! {
         }
     }
 
-    /// Every single octet of a good message replaced: an error or another message, never a panic.
+    /// Replacing octets of a valid message gives an error or another message, never a panic.
     #[test]
     fn damaged_messages(
         header in arbitrary::header(),

@@ -1,19 +1,19 @@
-//! The ways into `node` for octets that others wrote, as a fuzzer sees them: administrators, and other nodes beside Raft.
-//! No panic, and what was understood comes out as it went in.
+//! Fuzz entry points for the input that `node` parses: from administrators, and from other nodes outside Raft. Checks
+//! that nothing panics and that accepted input round-trips.
 //!
-//! The same arrangement as `raft/fuzz/entry.rs`.
-#![allow(missing_docs, clippy::missing_panics_doc, reason = "to panic is what this is for")]
+//! Organized like `raft/fuzz/entry.rs`.
+#![allow(missing_docs, clippy::missing_panics_doc, reason = "fuzz targets report failures by panicking")]
 
 use std::path::Path;
 
 use crypto::Secret;
 use ipsec::esp::replay::Window;
-use ipsec::radius::Moment;
+use ipsec::radius::StatusType;
 use ipsec::types::{EspSeq, Millis};
 use prost::Message;
 
 use crate::cluster::stats;
-use crate::config::url::Address;
+use crate::config::url::HttpUrl;
 use crate::config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, swanctl};
 use crate::control::Call;
 use crate::datapath::relay::frame::{self, Header};
@@ -24,7 +24,7 @@ use crate::segment::accounting::Book;
 use crate::segment::half_open_sync;
 use crate::segment::migration::wire::{Kind, Part, Question, Segments};
 
-/// A name, and what takes the octets.
+/// A target's name and its function.
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
@@ -39,28 +39,28 @@ pub const ALL: [EntryPoint; 8] = [
     ("marks", marks),
 ];
 
-/// The configuration of a machine, and the drawing of its mistakes.
+/// Parses `node.toml` and renders its diagnostics.
 pub fn node_toml(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let (config, report) = NodeConfig::parse("node.toml", text, Path::new("/etc/pontoon"));
     assert_eq!(config.is_none(), report.has_errors(), "{}", report.render(false));
-    draw(&report);
+    render(&report);
 }
 
-/// The configuration of the gateway: compiled, and shown without its secrets.
+/// Compiles `gateway.toml`, then redacts and diffs it.
 pub fn gateway_toml(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let source = GatewaySource { toml: text.into(), ..GatewaySource::default() };
     let (gateway, diagnostics) = examine(&source, 7);
     assert_eq!(gateway.is_none(), diagnostics.iter().any(Diagnostic::is_error));
-    draw(&Report::new("gateway.toml", text, diagnostics));
+    render(&Report::new("gateway.toml", text, diagnostics));
     let key = Secret::from([7; 32]);
     let shown = GatewaySource { toml: source.redacted(&key), ..GatewaySource::default() };
     assert!(source.diff(&source, &key).is_empty());
     let _ = (source.diff(&shown, &key), source.files_shown(&key));
 }
 
-/// strongSwan's configuration, without what would lead to other files of this machine.
+/// Parses `swanctl.conf`, skipping input with paths that could name other files on this machine.
 pub fn swanctl_conf(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let is_of_network = |(at, _): (usize, &str)| text[..at].ends_with(|c: char| c.is_ascii_digit());
@@ -68,16 +68,16 @@ pub fn swanctl_conf(data: &[u8]) {
         let _ = swanctl::is_swanctl(text);
         let loaded = swanctl::load(Path::new("/nonexistent/swanctl.conf"), text.into());
         assert_eq!(loaded.gateway.is_none(), loaded.report.has_errors());
-        draw(&loaded.report);
+        render(&loaded.report);
     }
 }
 
-/// Where a revocation list is to be had. What its server says is read by `hyper`.
+/// Parses a CRL URL. The server's response is parsed by `hyper`.
 pub fn list_address(data: &[u8]) {
-    let _ = std::str::from_utf8(data).map(Address::parse);
+    let _ = std::str::from_utf8(data).map(HttpUrl::parse);
 }
 
-fn draw(report: &Report) {
+fn render(report: &Report) {
     for diagnostic in &report.diagnostics {
         let (line, column) = report.position(diagnostic);
         assert!(line > 0 && column > 0);
@@ -85,15 +85,15 @@ fn draw(report: &Report) {
     let _ = (report.render(false), report.summary());
 }
 
-/// What a command line asks its daemon, or another node on behalf of one.
+/// Parses a control call from the CLI, or one forwarded by another node.
 pub fn control(data: &[u8]) {
     if let Ok(call) = serde_json::from_slice::<Call>(data) {
-        let octets = serde_json::to_vec(&call).expect("what was read can be written");
-        serde_json::from_slice::<Call>(&octets).expect("what we write we read");
+        let octets = serde_json::to_vec(&call).expect("a parsed call serializes");
+        serde_json::from_slice::<Call>(&octets).expect("a serialized call parses");
     }
 }
 
-/// A datagram of another node, opened. The first octet says of which kind.
+/// Parses an opened datagram from another node. The first byte selects its kind.
 pub fn mesh(data: &[u8]) {
     let Some((&kind, text)) = data.split_first() else { return };
     match kind % 3 {
@@ -104,7 +104,7 @@ pub fn mesh(data: &[u8]) {
         }
         1 => {
             let marks: Vec<_> = mirrored::decode(text).collect();
-            assert_eq!(mirrored::encode(&marks), text[..text.len() - text.len() % mirrored::MARK_LEN]);
+            assert_eq!(mirrored::encode(&marks), text[..text.len() - text.len() % mirrored::CHECKPOINT_LEN]);
         }
         _ => {
             let Some(header) = Header::parse(text) else { return };
@@ -116,35 +116,35 @@ pub fn mesh(data: &[u8]) {
     }
 }
 
-/// A question of another node. The first octet says about what.
+/// Parses an RPC request from another node. The first byte selects the method.
 pub fn asks(data: &[u8]) {
-    let Some((&topic, question)) = data.split_first() else { return };
-    match topic % 5 {
-        0 => drop(takeover::Question::decode(question)),
-        1 => drop(half_open_sync::HalfOpen::decode(question)),
-        2 => drop(stats::Wanted::decode(question)),
-        4 => accounts(question),
-        _ => match Question::decode(question).ok().and_then(|question| question.kind) {
+    let Some((&method, request)) = data.split_first() else { return };
+    match method % 5 {
+        0 => drop(takeover::Question::decode(request)),
+        1 => drop(half_open_sync::HalfOpen::decode(request)),
+        2 => drop(stats::Wanted::decode(request)),
+        4 => accounts(request),
+        _ => match Question::decode(request).ok().and_then(|request| request.kind) {
             Some(Kind::Give(give)) => drop(give.segments.as_ref().and_then(Segments::read)),
             Some(Kind::Open(segments) | Kind::Abandon(segments)) => drop(segments.read()),
-            Some(Kind::Take(take)) => take.parts.into_iter().for_each(luggage),
+            Some(Kind::Take(take)) => take.parts.into_iter().for_each(migrated_part),
             None => {}
         },
     }
 }
 
-/// What there is to tell of a session is told, if it makes sense.
-fn accounts(book: &[u8]) {
-    for account in Book::decode(book).unwrap_or_default().accounts {
-        let told = account.tell(Moment::Stop(None), None, Millis(u64::MAX));
-        drop(told.map(|told| told.request(1, 0, &Secret::from([7; 8]))));
+/// Decodes a session's accounting state and, if it is valid, builds its Stop request.
+fn accounts(encoded: &[u8]) {
+    for account in Book::decode(encoded).unwrap_or_default().accounts {
+        let record = account.to_accounting(StatusType::Stop(None), None, Millis(u64::MAX));
+        drop(record.map(|record| record.request(1, 0, &Secret::from([7; 8]))));
     }
 }
 
-/// Windows that an owner tells are used as they are.
-fn luggage(part: Part) {
-    let Some((_, _, bag)) = part.read() else { return };
-    for carried in bag.children.values() {
+/// Exercises the anti-replay windows of a migrated segment, which are used as the previous owner sent them.
+fn migrated_part(part: Part) {
+    let Some((_, _, migrated)) = part.read() else { return };
+    for carried in migrated.children.values() {
         for esn in [false, true] {
             let Some(mut window) = Window::import(&carried.window, esn) else { continue };
             for low in [0, 1, carried.window.edge.0 as u32, u32::MAX] {
@@ -159,7 +159,7 @@ fn luggage(part: Part) {
     }
 }
 
-/// The file of replay marks, which no checksum guards.
+/// Parses the replay checkpoint file, which has no checksum.
 pub fn marks(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let _ = text.lines().filter_map(replay_checkpoint::parse).count();
@@ -175,7 +175,7 @@ mod samples;
 
 #[cfg(test)]
 #[test]
-fn the_kept_corpus_breaks_nothing() {
+fn stored_corpus_passes() {
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
     if std::env::var_os("PONTOON_WRITE_CORPUS").is_some() {
         samples::write(&fuzz);

@@ -1,7 +1,7 @@
-//! The one program that libFuzzer drives, for the entry points of all crates: `PONTOON_FUZZ` names one. `cargo fuzz-all` builds
-//! and runs it.
+//! The libFuzzer binary for the entry points of all crates; `PONTOON_FUZZ` selects one. `cargo fuzz-all` builds and
+//! runs it.
 #![no_main]
-#![allow(clippy::unwrap_used, reason = "to panic is what this is for")]
+#![allow(clippy::unwrap_used, reason = "fuzz targets report failures by panicking")]
 
 #[path = "../../ipsec/fuzz/entry.rs"]
 mod entry;

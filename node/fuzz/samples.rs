@@ -1,11 +1,11 @@
-//! Messages as the code itself writes them, for the corpus: a fuzzer that starts from nothing learns little of a format.
+//! Valid messages that seed the corpus, because a fuzzer rarely discovers a format from scratch.
 //!
-//! `PONTOON_WRITE_CORPUS=1 cargo test -p node entry` writes those that are missing.
+//! `PONTOON_WRITE_CORPUS=1 cargo test -p node entry` writes the missing samples.
 
 use std::path::Path;
 
 use crypto::Secret;
-use ipsec::esp::Carried;
+use ipsec::esp::MigratedChild;
 use ipsec::esp::replay::Window;
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Segment, Spi};
 use prost::Message;
@@ -13,9 +13,9 @@ use raft::state::{Cause, NodeId, VotersAt};
 
 use crate::control::Call;
 use crate::datapath::held::Forwarded;
-use crate::datapath::relay::frame::{self, HOPS_MAX, Header, What};
-use crate::datapath::{Carries, Closed};
-use crate::failover::fencing::{Claim, Wanted};
+use crate::datapath::relay::frame::{self, HOPS_MAX, Header, RelayPayload};
+use crate::datapath::{ClosedSegment, PortKind};
+use crate::failover::fencing::{FenceTarget, ProbeClaim};
 use crate::failover::heartbeat::Probe;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::failover::takeover;
@@ -40,25 +40,25 @@ pub fn write(fuzz: &Path) {
 
 fn mesh() -> Vec<Vec<u8>> {
     let voters_at = VotersAt { term: 3, node: 2, index: 40 };
-    let claim = Claim { incarnation: Incarnation(7), applied: 50, voters_at };
-    let probe = Probe { claim, sequence: 9, barred: true, deaf: false, restarts: false }.encode();
+    let claim = ProbeClaim { incarnation: Incarnation(7), applied: 50, voters_at };
+    let probe = Probe { claim, sequence: 9, fenced: true, isolated: false, restarts: false }.encode();
     let marks = mirrored::encode(&[(ChildSpi(0x0700_0001), EspSeq(9)), (ChildSpi(0x0700_0002), EspSeq(1))]);
-    let header = |what: What, content: &[u8]| {
-        let header = Header { what, hops: HOPS_MAX, tos: 0, segment: Segment(7), epoch: Epoch(3) };
+    let header = |payload: RelayPayload, content: &[u8]| {
+        let header = Header { payload, hops: HOPS_MAX, tos: 0, segment: Segment(7), epoch: Epoch(3) };
         let mut octets = vec![0; header.emitted_len()];
         header.emit(&mut octets);
         [&octets, content].concat()
     };
-    let outer = |peer: &str, local: &str| What::Outer {
-        carries: Carries::NatT,
+    let outer = |peer: &str, local: &str| RelayPayload::Outer {
+        carries: PortKind::NatT,
         peer: peer.parse().expect("an address"),
         local: local.parse().expect("an address"),
     };
     [
         (0, probe),
         (1, marks),
-        (2, header(What::Inner, &[0x45; 20])),
-        (2, header(What::PathMtu, &frame::emit_path_mtu(Spi(7), 1_400))),
+        (2, header(RelayPayload::Inner, &[0x45; 20])),
+        (2, header(RelayPayload::PathMtu, &frame::emit_path_mtu(Spi(7), 1_400))),
         (2, header(outer("192.0.2.1:4500", "192.0.2.10"), &[7; 40])),
         (2, header(outer("[2001:db8::1]:4500", "2001:db8::10"), &[7; 40])),
     ]
@@ -68,7 +68,7 @@ fn mesh() -> Vec<Vec<u8>> {
 
 fn asks() -> Vec<Vec<u8>> {
     let segments = [(Segment(7), Epoch(3)), (Segment(8), Epoch(1))];
-    let carried = Carried {
+    let carried = MigratedChild {
         spi_in: ChildSpi(0x0700_0001),
         window: Window::after(EspSeq(5_000), false).export(),
         confirmed: true,
@@ -77,22 +77,22 @@ fn asks() -> Vec<Vec<u8>> {
         octets_in: 2,
         packets_out: 3,
         octets_out: 4,
-        heard_ago_ms: Some(5),
+        inbound_idle_ms: Some(5),
     };
     let closed =
-        Closed { children: vec![carried], forwarded: Forwarded { key: [7; 32], digests: vec![1, 2] } };
+        ClosedSegment { children: vec![carried], forwarded: Forwarded { key: [7; 32], digests: vec![1, 2] } };
     let part = Part::new(Segment(7), Epoch(3), closed, &Secret::from([9; 8]));
-    let promise = Wanted { node: NodeId(2), incarnation: Incarnation(7), standing: 1 };
+    let grant = FenceTarget { node: NodeId(2), incarnation: Incarnation(7), generation: 1 };
     let moves = [
         Question::give(&segments, NodeId(2), Cause::Drained),
         Question::open(&segments),
         Question::abandon(&segments),
-        Question::takes(vec![part]).remove(0),
+        Question::split_takes(vec![part]).remove(0),
     ];
     let half_open = half_open_sync::HalfOpen::new(Segment(7), &Secret::from([9; 8]));
-    [(0, takeover::Question::from(promise).encode_to_vec()), (1, half_open.encode_to_vec())]
+    [(0, takeover::Question::from(grant).encode_to_vec()), (1, half_open.encode_to_vec())]
         .into_iter()
-        .chain(moves.iter().map(|question| (3, question.encode_to_vec())))
-        .map(|(topic, question)| [&[topic], &question[..]].concat())
+        .chain(moves.iter().map(|request| (3, request.encode_to_vec())))
+        .map(|(method, request)| [&[method], &request[..]].concat())
         .collect()
 }

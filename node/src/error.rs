@@ -1,8 +1,8 @@
-//! What went wrong, in the shape that people and scripts read: what / `why` / `try`, and an exit code (CONTRACT).
+//! User-facing errors: a summary, a cause (`why`), hints (`try`) and an exit code (docs/commands.md).
 //!
-//! A `Fault` crosses the control socket as it is, so a refusal of the daemon reads the same as one of the tool.
-//! `StartError` is what can keep a node from starting; it is an enum so that the daemon's actors say what happened
-//! and this file alone says it in words. No text here may hold a secret.
+//! A `UserError` crosses the control socket unchanged, so errors from the daemon and the CLI look the same.
+//! `StartError` lists the reasons that a node cannot start. It is an enum so that actors report only what happened and
+//! all wording stays in this file. No message may contain a secret.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,13 +10,13 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
-/// How a command ends. The numbers are part of CONTRACT.
+/// The exit code of a command. The numbers are stable and documented in docs/commands.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Exit {
     Done = 0,
     Failed = 1,
-    /// Wrong usage, an invalid file, or an option that is not built yet.
+    /// Invalid usage, an invalid file, or an unsupported option.
     Usage = 2,
     /// The daemon is not running or not reachable.
     Unreachable = 3,
@@ -26,9 +26,9 @@ pub enum Exit {
     NotFound = 5,
     /// Refused because it is dangerous; `--accept-risk NAME` overrides.
     Dangerous = 6,
-    /// Timed out; the work goes on in the cluster.
+    /// Timed out; the operation continues in the cluster.
     TimedOut = 7,
-    /// Works, but not as well as it should (`status --check`).
+    /// Operational but degraded (`status --check`).
     Degraded = 8,
     /// Stopped by the user.
     Interrupted = 130,
@@ -40,57 +40,57 @@ impl Exit {
     }
 }
 
-/// One failure, told once.
+/// An error for display to the user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub struct UserError {
     pub exit: Exit,
     /// One line, lower case.
     pub what: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
-    /// What to do, best first: commands or settings.
+    /// Suggested commands or settings, best first.
     #[serde(default, rename = "try", skip_serializing_if = "Vec::is_empty")]
     pub tries: Vec<String>,
 }
 
-impl Fault {
-    pub fn new(exit: Exit, what: impl Into<String>) -> Fault {
-        Fault { exit, what: what.into(), why: None, tries: Vec::new() }
+impl UserError {
+    pub fn new(exit: Exit, what: impl Into<String>) -> UserError {
+        UserError { exit, what: what.into(), why: None, tries: Vec::new() }
     }
 
-    pub fn failed(what: impl Into<String>) -> Fault {
-        Fault::new(Exit::Failed, what)
+    pub fn failed(what: impl Into<String>) -> UserError {
+        UserError::new(Exit::Failed, what)
     }
 
-    pub fn usage(what: impl Into<String>) -> Fault {
-        Fault::new(Exit::Usage, what)
+    pub fn usage(what: impl Into<String>) -> UserError {
+        UserError::new(Exit::Usage, what)
     }
 
-    pub fn not_found(what: impl Into<String>) -> Fault {
-        Fault::new(Exit::NotFound, what)
+    pub fn not_found(what: impl Into<String>) -> UserError {
+        UserError::new(Exit::NotFound, what)
     }
 
-    pub fn no_quorum(what: impl Into<String>) -> Fault {
-        Fault::new(Exit::NoQuorum, what)
+    pub fn no_quorum(what: impl Into<String>) -> UserError {
+        UserError::new(Exit::NoQuorum, what)
     }
 
-    pub fn timed_out(what: impl Into<String>) -> Fault {
-        Fault::new(Exit::TimedOut, what)
+    pub fn timed_out(what: impl Into<String>) -> UserError {
+        UserError::new(Exit::TimedOut, what)
     }
 
-    pub fn why(mut self, why: impl fmt::Display) -> Fault {
+    pub fn why(mut self, why: impl fmt::Display) -> UserError {
         self.why = Some(why.to_string());
         self
     }
 
-    /// Adds one more thing to try.
-    pub fn attempt(mut self, step: impl Into<String>) -> Fault {
+    /// Adds a suggested remedy.
+    pub fn hint(mut self, step: impl Into<String>) -> UserError {
         self.tries.push(step.into());
         self
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for UserError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.what)?;
         if let Some(why) = &self.why {
@@ -104,10 +104,10 @@ impl fmt::Display for Fault {
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for UserError {}
 
-/// An error of the kernel in words, without "(os error 17)".
-pub fn in_words(error: &io::Error) -> String {
+/// Formats an I/O error without the "(os error 17)" suffix.
+pub fn describe_io_error(error: &io::Error) -> String {
     let text = error.to_string();
     match text.split_once(" (os error ") {
         Some((words, _)) => words.to_lowercase(),
@@ -115,25 +115,25 @@ pub fn in_words(error: &io::Error) -> String {
     }
 }
 
-/// What keeps a node from starting, or stops it for good.
+/// An error that prevents a node from starting, or stops it permanently.
 #[derive(Debug)]
 pub enum StartError {
-    /// `/dev/net/tun` is missing or may not be opened.
+    /// `/dev/net/tun` is missing or cannot be opened.
     NoTun {
         device: String,
         source: io::Error,
     },
-    /// A capability is missing; `what_for` completes "… needs it".
+    /// A capability is missing. `what_for` names the operation that requires it.
     NoCapability {
         capability: &'static str,
         what_for: String,
     },
-    /// Another process has the port.
+    /// Another process is bound to the port.
     PortInUse {
         address: SocketAddr,
         protocol: &'static str,
     },
-    /// The address is on no device of this host.
+    /// The address is not assigned to any device of this host.
     AddressNotLocal {
         address: SocketAddr,
     },
@@ -142,7 +142,7 @@ pub enum StartError {
         device: String,
         section: &'static str,
     },
-    /// The node has no own address on the device in the subnet of the service address.
+    /// The device has no node-specific address in the subnet of the service address.
     NoOwnAddress {
         device: String,
         subnet: String,
@@ -150,43 +150,43 @@ pub enum StartError {
     DiskFull {
         path: PathBuf,
     },
-    /// Another process works in the data directory.
+    /// Another process has locked the data directory.
     DataDirInUse {
         path: PathBuf,
     },
-    /// What is in the data directory cannot be trusted or read.
+    /// The contents of the data directory are corrupt or unreadable.
     DataDirDamaged {
         path: PathBuf,
         detail: String,
     },
-    /// The storage key is missing or is not the one that sealed the data directory.
+    /// The storage key is missing, or is not the key that sealed the data directory.
     StorageKey {
         path: PathBuf,
         detail: String,
     },
-    /// Another daemon answers on the control socket.
+    /// Another daemon is listening on the control socket.
     AlreadyRunning {
         socket: PathBuf,
     },
-    /// A file or directory could not be read or made.
+    /// A file or directory could not be read or created.
     File {
         path: PathBuf,
-        doing: &'static str,
+        operation: &'static str,
         source: io::Error,
     },
-    /// The replicated log stopped for good.
+    /// The replicated log stopped permanently.
     Log {
         detail: String,
     },
-    /// Something of the kernel failed that none of the above describes.
+    /// Any other system error.
     Io {
-        doing: String,
+        operation: String,
         source: io::Error,
     },
 }
 
 impl StartError {
-    /// Sorts an error of binding a socket.
+    /// Classifies an error from binding a socket.
     pub fn bind(address: SocketAddr, protocol: &'static str, source: io::Error) -> StartError {
         match source.kind() {
             io::ErrorKind::AddrInUse => StartError::PortInUse { address, protocol },
@@ -195,32 +195,32 @@ impl StartError {
                 capability: "CAP_NET_BIND_SERVICE",
                 what_for: format!("listening on {protocol} port {}", address.port()),
             },
-            _ => StartError::Io { doing: format!("cannot listen on {address} ({protocol})"), source },
+            _ => StartError::Io { operation: format!("cannot listen on {address} ({protocol})"), source },
         }
     }
 
-    /// Sorts an error of opening `/dev/net/tun` or of making a device with it.
+    /// Classifies an error from opening `/dev/net/tun` or creating a device with it.
     pub fn tun(device: &str, source: io::Error) -> StartError {
         match source.raw_os_error() {
-            // EPERM comes from making the device, EACCES from opening the file.
+            // EPERM comes from creating the device, EACCES from opening the file.
             Some(libc::EPERM) => StartError::NoCapability {
                 capability: "CAP_NET_ADMIN",
-                what_for: format!("making the TUN device {device}"),
+                what_for: format!("creating the TUN device {device}"),
             },
             _ => StartError::NoTun { device: device.to_owned(), source },
         }
     }
 
-    /// Sorts an error of writing below `path`.
-    pub fn file(path: impl Into<PathBuf>, doing: &'static str, source: io::Error) -> StartError {
+    /// Classifies an error from writing below `path`.
+    pub fn file(path: impl Into<PathBuf>, operation: &'static str, source: io::Error) -> StartError {
         let path = path.into();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StartError::DiskFull { path },
-            _ => StartError::File { path, doing, source },
+            _ => StartError::File { path, operation, source },
         }
     }
 
-    /// True when somebody else has it: perhaps only a process that is just ending.
+    /// Returns true if another process holds the port or device. That process may be about to exit.
     pub fn is_in_use(&self) -> bool {
         match self {
             StartError::PortInUse { .. } => true,
@@ -231,79 +231,95 @@ impl StartError {
         }
     }
 
-    pub fn fault(&self) -> Fault {
-        let fault = Fault::failed(self.to_string());
+    pub fn user_error(&self) -> UserError {
+        let user_error = UserError::failed(self.to_string());
         match self {
-            StartError::NoTun { source, .. } if source.kind() == io::ErrorKind::NotFound => fault
-                .why("/dev/net/tun does not exist: the kernel has no TUN driver, or the container was not given it")
-                .attempt("modprobe tun")
-                .attempt("give the container the device: --device /dev/net/tun --cap-add NET_ADMIN"),
+            StartError::NoTun { source, .. } if source.kind() == io::ErrorKind::NotFound => user_error
+                .why(
+                    "/dev/net/tun does not exist: the kernel has no TUN driver, or the container has no \
+                     access to it",
+                )
+                .hint("modprobe tun")
+                .hint("pass the device to the container: --device /dev/net/tun --cap-add NET_ADMIN"),
             StartError::NoTun { device, source }
                 if matches!(source.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) =>
             {
-                fault
-                    .why("a device of that name is there already: of another pontoon, or not a TUN")
-                    .attempt(format!("ip -details link show {device}"))
-                    .attempt("choose another tun under [inside] in node.toml")
+                user_error
+                    .why(
+                        "a device of that name already exists: it belongs to another pontoon, or is not \
+                         a TUN device",
+                    )
+                    .hint(format!("ip -details link show {device}"))
+                    .hint("choose another tun under [inside] in node.toml")
             }
-            StartError::NoTun { source, .. } => fault
-                .why(in_words(source))
-                .attempt("ls -l /dev/net/tun   (it should be crw-rw-rw-)")
-                .attempt("pontoon doctor"),
-            StartError::NoCapability { capability, what_for } => fault
-                .why(format!("{what_for} needs it"))
-                .attempt("start it as a service: systemctl start pontoon   (the unit grants it)")
-                .attempt(format!("run as root, or grant it: setcap {}+ep $(command -v pontoon)", capability.to_lowercase())),
+            StartError::NoTun { source, .. } => user_error
+                .why(describe_io_error(source))
+                .hint("ls -l /dev/net/tun   (it should be crw-rw-rw-)")
+                .hint("pontoon doctor"),
+            StartError::NoCapability { capability, what_for } => user_error
+                .why(format!("{what_for} requires it"))
+                .hint("start it as a service: systemctl start pontoon   (the unit grants it)")
+                .hint(format!(
+                    "run as root, or grant it: setcap {}+ep $(command -v pontoon)",
+                    capability.to_lowercase()
+                )),
             StartError::PortInUse { address, protocol } => {
                 let kind = if *protocol == "tcp" { 't' } else { 'u' };
-                let fault = fault
-                    .why("another process listens there; often an IPsec daemon: charon, pluto, iked")
-                    .attempt(format!("ss -{kind}lnp 'sport = :{}'   (shows which)", address.port()));
+                let user_error = user_error
+                    .why("another process is bound to it, often an IPsec daemon: charon, pluto, iked")
+                    .hint(format!("ss -{kind}lnp 'sport = :{}'   (shows the process)", address.port()));
                 match address.port() {
-                    500 | 4500 => fault.attempt("systemctl stop strongswan strongswan-starter ipsec"),
-                    _ => fault.attempt("choose another port in node.toml"),
+                    500 | 4500 => user_error.hint("systemctl stop strongswan strongswan-starter ipsec"),
+                    _ => user_error.hint("choose another port in node.toml"),
                 }
             }
-            StartError::AddressNotLocal { address } => fault
+            StartError::AddressNotLocal { address } => user_error
                 .why("no device of this host has that address")
-                .attempt(format!("ip address add {}/24 dev DEVICE", address.ip()))
-                .attempt("correct the address in node.toml"),
-            StartError::NoDevice { section, .. } => fault
-                .why(format!("[{section}] in node.toml names it"))
-                .attempt("ip link   (lists the devices of this host)"),
-            StartError::NoOwnAddress { device, subnet } => fault
-                .why("without one the kernel would ask its neighbours in the name of the service address")
-                .attempt(format!("give {device} an address of its own in {subnet}, other than the service address")),
-            StartError::DiskFull { path } => fault
-                .why("a change counts only once it is on disk, so the node stops before it would promise one")
-                .attempt(format!("df -h {}   then make room and start again; nothing that was acknowledged is lost", path.display())),
-            StartError::DataDirInUse { .. } => fault
+                .hint(format!("ip address add {}/24 dev DEVICE", address.ip()))
+                .hint("correct the address in node.toml"),
+            StartError::NoDevice { section, .. } => user_error
+                .why(format!("it is configured under [{section}] in node.toml"))
+                .hint("ip link   (lists the devices of this host)"),
+            StartError::NoOwnAddress { device, subnet } => user_error
+                .why(
+                    "without one, the kernel would use the service address as the source of ARP and ND \
+                     requests",
+                )
+                .hint(format!("assign {device} an address in {subnet} other than the service address")),
+            StartError::DiskFull { path } => user_error
+                .why("changes must be on disk before they are acknowledged, so the node cannot continue")
+                .hint(format!(
+                    "df -h {}   then free space and restart; no acknowledged change is lost",
+                    path.display()
+                )),
+            StartError::DataDirInUse { .. } => user_error
                 .why("another process holds its lock")
-                .attempt("pontoon status   (is the daemon running already?)")
-                .attempt("choose another data_dir in node.toml"),
-            StartError::DataDirDamaged { path, detail } => fault
+                .hint("pontoon status   (is the daemon already running?)")
+                .hint("choose another data_dir in node.toml"),
+            StartError::DataDirDamaged { path, detail } => user_error.why(detail).hint(format!(
+                "keep a copy of {} for analysis, empty it, and rejoin the cluster as a new node",
+                path.display()
+            )),
+            StartError::StorageKey { path, detail } => user_error
                 .why(detail)
-                .attempt(format!("keep {} for study, empty it, and join the cluster again as a new node", path.display())),
-            StartError::StorageKey { path, detail } => {
-                fault.why(detail).attempt(format!("put back the key that made this data directory as {}", path.display()))
-            }
+                .hint(format!("restore this data directory's original key as {}", path.display())),
             StartError::AlreadyRunning { .. } => {
-                fault.attempt("pontoon status").attempt("choose another [control] socket in node.toml")
+                user_error.hint("pontoon status").hint("choose another [control] socket in node.toml")
             }
             StartError::File { source, path, .. } => match source.kind() {
-                io::ErrorKind::PermissionDenied => {
-                    fault.why(in_words(source)).attempt(format!("ls -ld {}   (who owns it?)", path.display()))
-                }
-                io::ErrorKind::ReadOnlyFilesystem => {
-                    fault.why(in_words(source)).attempt("choose a data_dir on a file system that may be written")
-                }
-                _ => fault.why(in_words(source)),
+                io::ErrorKind::PermissionDenied => user_error
+                    .why(describe_io_error(source))
+                    .hint(format!("ls -ld {}   (check the owner and mode)", path.display())),
+                io::ErrorKind::ReadOnlyFilesystem => user_error
+                    .why(describe_io_error(source))
+                    .hint("choose a data_dir on a writable file system"),
+                _ => user_error.why(describe_io_error(source)),
             },
-            StartError::Log { detail } => fault
+            StartError::Log { detail } => user_error
                 .why(detail)
-                .attempt("start it again; what was acknowledged is on disk")
-                .attempt("pontoon doctor   (is the disk well?)"),
-            StartError::Io { source, .. } => fault.why(in_words(source)).attempt("pontoon doctor"),
+                .hint("restart the node; all acknowledged changes are on disk")
+                .hint("pontoon doctor   (checks the disk)"),
+            StartError::Io { source, .. } => user_error.why(describe_io_error(source)).hint("pontoon doctor"),
         }
     }
 }
@@ -311,13 +327,13 @@ impl StartError {
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StartError::NoTun { device, .. } => write!(f, "cannot make the TUN device {device}"),
+            StartError::NoTun { device, .. } => write!(f, "cannot create the TUN device {device}"),
             StartError::NoCapability { capability, .. } => {
                 write!(f, "the capability {capability} is missing")
             }
             StartError::PortInUse { address, protocol } => write!(f, "{protocol} port {address} is in use"),
             StartError::AddressNotLocal { address } => write!(f, "cannot listen on {address}"),
-            StartError::NoDevice { device, .. } => write!(f, "there is no device {device}"),
+            StartError::NoDevice { device, .. } => write!(f, "device {device} does not exist"),
             StartError::NoOwnAddress { device, subnet } => {
                 write!(f, "this node has no address of its own on {device} in {subnet}")
             }
@@ -328,20 +344,20 @@ impl fmt::Display for StartError {
             }
             StartError::StorageKey { path, .. } => write!(f, "cannot use the storage key {}", path.display()),
             StartError::AlreadyRunning { socket } => {
-                write!(f, "pontoon is running already: it answers on {}", socket.display())
+                write!(f, "pontoon is already running on {}", socket.display())
             }
-            StartError::File { path, doing, .. } => write!(f, "cannot {doing} {}", path.display()),
+            StartError::File { path, operation, .. } => write!(f, "cannot {operation} {}", path.display()),
             StartError::Log { .. } => f.write_str("the replicated log has stopped"),
-            StartError::Io { doing, .. } => f.write_str(doing),
+            StartError::Io { operation, .. } => f.write_str(operation),
         }
     }
 }
 
 impl std::error::Error for StartError {}
 
-impl From<StartError> for Fault {
-    fn from(error: StartError) -> Fault {
-        error.fault()
+impl From<StartError> for UserError {
+    fn from(error: StartError) -> UserError {
+        error.user_error()
     }
 }
 
@@ -350,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_are_those_of_the_contract() {
+    fn exit_codes_are_stable() {
         use Exit::*;
         for (exit, code) in [
             (Done, 0),
@@ -369,13 +385,16 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_reads_what_why_try() {
-        let fault = Fault::failed("a thing broke").why("it was old").attempt("buy one").attempt("mend it");
-        assert_eq!(fault.to_string(), "a thing broke\n  why   it was old\n  try   buy one\n  or    mend it");
+    fn user_error_displays_summary_cause_and_hints() {
+        let user_error = UserError::failed("a thing broke").why("it was old").hint("buy one").hint("mend it");
+        assert_eq!(
+            user_error.to_string(),
+            "a thing broke\n  why   it was old\n  try   buy one\n  or    mend it"
+        );
     }
 
     #[test]
-    fn errors_of_the_kernel_are_sorted_and_say_what_to_do() {
+    fn system_errors_are_classified_with_hints() {
         let at = |port: u16| SocketAddr::from(([192, 0, 2, 1], port));
         let os = io::Error::from_raw_os_error;
         let cases: Vec<(StartError, &str, &str)> = vec![
@@ -401,12 +420,12 @@ mod tests {
             ),
             (
                 StartError::tun("pontoon0", os(libc::ENOENT)),
-                "cannot make the TUN device pontoon0",
+                "cannot create the TUN device pontoon0",
                 "modprobe tun",
             ),
             (
                 StartError::tun("pontoon0", os(libc::EEXIST)),
-                "cannot make the TUN device pontoon0",
+                "cannot create the TUN device pontoon0",
                 "ip -details link show pontoon0",
             ),
             (
@@ -426,10 +445,10 @@ mod tests {
             ),
         ];
         for (error, what, step) in cases {
-            let fault = error.fault();
-            assert!(fault.what.contains(what), "{fault}");
-            assert!(fault.tries.iter().any(|t| t.contains(step)), "{fault}");
-            assert_eq!(fault.exit, Exit::Failed);
+            let user_error = error.user_error();
+            assert!(user_error.what.contains(what), "{user_error}");
+            assert!(user_error.tries.iter().any(|t| t.contains(step)), "{user_error}");
+            assert_eq!(user_error.exit, Exit::Failed);
         }
     }
 }

@@ -1,25 +1,25 @@
-//! The node: actors around the IKE engine and the replicated log, packet workers, sockets, configuration, and the
+//! The node: actors around the IKE engine and the replicated log, the datapath, sockets, configuration, and the
 //! `pontoon` command line.
 //!
 //! ```text
-//!   daemon ─ member ─┬─ roster ── segment (one for each owned) ── ipsec::ike
-//!                    ├─ placement ── moves ── asks ~~~~> other nodes
-//!                    ├─ lease                            │
-//!                    ├─ raft::Cluster <── commits ───────┤
-//!                    └─ steer, host                      │
-//!   router <── reports ── datapath (threads) <── orders ─┘
-//!   control, observe: what people and scripts see
+//!   daemon ─ member ─┬─ supervisor ── segment actors (one per owned segment) ── ipsec::ike
+//!                    ├─ placement ── migration ── rpc ~~~~> other nodes
+//!                    ├─ lease                                │
+//!                    ├─ raft::Cluster <── commits ───────────┤
+//!                    └─ steering, host                       │
+//!   dispatch <── reports ── datapath (threads) <── commands ─┘
+//!   control, observe: interfaces for administrators and scripts
 //! ```
 //!
-//! | actor | mailbox | when it is full | its end |
+//! | actor | mailbox | when full | on exit |
 //! |---|---|---|---|
-//! | router | 1,024 reports | the worker drops IKE messages, counted | ends the process |
-//! | segment, one for each owned | 512 messages | datagrams are dropped, counted; all else waits | a new epoch, then a new actor |
-//! | roster, placement, takeover, succession, steering, sieve, whereabouts, carrier, watchdog, watchman | the log's broadcast | reads the whole state again | ends the process |
-//! | revocations | none | | ends the process |
-//! | worker (thread) | 1,024 batches of orders | who orders waits | ends the process |
+//! | dispatch | 1,024 reports | the worker drops and counts IKE messages | the process exits |
+//! | segment, one per owned segment | 512 messages | datagrams are dropped and counted; other senders wait | restarts with a new epoch |
+//! | supervisor, placement, takeover, election, steering, filter_sync, owner_sync, carrier, watchdog, health | the log's broadcast | rereads the whole state | the process exits |
+//! | crl | none | | the process exits |
+//! | worker (thread) | 1,024 batches of commands | senders wait | the process exits |
 //!
-//! This crate does not know how IKE bytes are laid out.
+//! This crate does not depend on IKE's wire format.
 pub mod api;
 pub mod bench;
 pub mod cli;

@@ -1,8 +1,8 @@
-//! The binary: daemon and tool are one. What there is to do stands in `cli`; here the parts are put together.
+//! The `pontoon` binary, which is both the daemon and the command-line tool. Connects `cli` to its entry points.
 
 use std::process::ExitCode;
 
-use node::cli::{Entries, main as run};
+use node::cli::{EntryPoints, main as run};
 
 // `--all-features` enables fault injection. The libraries may have it in a release build, for the simulation; this binary may not.
 const _: () = assert!(
@@ -11,5 +11,5 @@ const _: () = assert!(
 );
 
 fn main() -> ExitCode {
-    run(Entries { daemon: node::daemon::run, demo: node::demo::run, bench: node::bench::run })
+    run(EntryPoints { daemon: node::daemon::run, demo: node::demo::run, bench: node::bench::run })
 }

@@ -1,7 +1,7 @@
-//! How results and faults are printed.
+//! Printing of results and errors.
 //!
-//! People get tables without borders, colour only on a terminal and not with NO_COLOR; scripts get JSON with
-//! `"schema": 1`, or tab-separated values with a header. Whoever closes the pipe has seen enough: that is success.
+//! Tables have no borders and use colour only on a terminal without NO_COLOR. Scripts can use JSON with `"schema": 1`,
+//! or tab-separated values with a header. A closed pipe counts as success.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -9,7 +9,7 @@ use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use serde::Serialize;
 
 use crate::api::Document;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
@@ -21,7 +21,7 @@ pub enum Format {
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     pub format: Format,
-    /// Leave out what is only said, not asked for.
+    /// Suppresses informational output.
     pub quiet: bool,
     /// Colour on stdout.
     pub colour: bool,
@@ -29,7 +29,7 @@ pub struct Output {
     pub colour_errors: bool,
 }
 
-/// Rows with a name for each column. A column whose name ends in `>` is a number: aligned right for people.
+/// Rows with named columns. A name ending in `>` marks a numeric column, which tables align right.
 #[derive(Clone, Debug)]
 pub struct Rows {
     columns: Vec<&'static str>,
@@ -48,42 +48,42 @@ impl Output {
         }
     }
 
-    /// Prints a document in the wanted form. `people` and `rows` are made only when they are needed.
+    /// Prints a document in the selected format. `human` and `rows` are called only if that format needs them.
     pub fn document<T: Serialize>(
         &self,
         body: &T,
-        people: impl FnOnce(&T) -> String,
+        human: impl FnOnce(&T) -> String,
         rows: impl FnOnce(&T) -> Rows,
-    ) -> Result<(), Fault> {
-        self.print(&self.render(body, people, rows)?)
+    ) -> Result<(), UserError> {
+        self.print(&self.render(body, human, rows)?)
     }
 
-    /// A document in the wanted form.
+    /// Renders a document in the selected format.
     pub fn render<T: Serialize>(
         &self,
         body: &T,
-        people: impl FnOnce(&T) -> String,
+        human: impl FnOnce(&T) -> String,
         rows: impl FnOnce(&T) -> Rows,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, UserError> {
         Ok(match self.format {
-            Format::Table => people(body),
+            Format::Table => human(body),
             Format::Json => json(body)?,
             Format::Tsv => rows(body).tsv(),
         })
     }
 
-    /// Prints a text, with a line end if it has none.
-    pub fn print(&self, text: &str) -> Result<(), Fault> {
+    /// Prints text, adding a final newline if it is missing. Exits successfully if the pipe is closed.
+    pub fn print(&self, text: &str) -> Result<(), UserError> {
         match self.write(text) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 std::process::exit(i32::from(Exit::Done.code()))
             }
-            Err(error) => Err(Fault::failed("cannot write to stdout").why(error)),
+            Err(error) => Err(UserError::failed("cannot write to stdout").why(error)),
             Ok(()) => Ok(()),
         }
     }
 
-    /// As `print`, for those who must do something before they end.
+    /// Like `print`, but returns all errors, for callers that must clean up before exiting.
     pub fn write(&self, text: &str) -> io::Result<()> {
         let mut out = io::stdout().lock();
         let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
@@ -92,9 +92,9 @@ impl Output {
         out.flush()
     }
 
-    /// Prints a fault on stderr.
-    pub fn fault(&self, fault: &Fault) {
-        let text = fault.to_string();
+    /// Prints an error on stderr.
+    pub fn print_error(&self, error: &UserError) {
+        let text = error.to_string();
         let text = match text.split_once('\n') {
             _ if !self.colour_errors => text,
             Some((what, rest)) => format!("\u{1b}[1;31m{what}\u{1b}[0m\n{rest}"),
@@ -103,9 +103,9 @@ impl Output {
         self.warn(&text);
     }
 
-    /// Something beside the result that must be seen, on stderr.
+    /// Prints a warning on stderr.
     pub fn warn(&self, text: &str) {
-        // Where this fails there is nowhere left to say so.
+        // A failure to write to stderr cannot be reported.
         let _ = writeln!(io::stderr().lock(), "{}", text.trim_end());
     }
 }
@@ -120,13 +120,13 @@ impl Rows {
         self.rows.push(row);
     }
 
-    /// One row: for documents that are no list.
+    /// Creates a single row, for documents that are not lists.
     pub fn pairs(pairs: Vec<(&'static str, String)>) -> Rows {
         let (columns, row) = pairs.into_iter().unzip();
         Rows { columns, rows: vec![row] }
     }
 
-    /// For people: upper-case headings, no borders, two spaces between columns.
+    /// Renders a table: upper-case headings, no borders, two spaces between columns.
     pub fn table(&self) -> String {
         let mut table = Table::new();
         table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -144,7 +144,7 @@ impl Rows {
         lines.concat()
     }
 
-    /// For scripts. A tab or line end within a value becomes a space.
+    /// Renders tab-separated values. A tab or line break within a value becomes a space.
     pub fn tsv(&self) -> String {
         let header: Vec<&str> = self.columns.iter().map(|name| name.trim_end_matches('>')).collect();
         let mut text = header.join("\t") + "\n";
@@ -157,13 +157,13 @@ impl Rows {
     }
 }
 
-/// A document on several lines.
-pub fn json<T: Serialize>(body: &T) -> Result<String, Fault> {
+/// Renders a document as pretty-printed JSON.
+pub fn json<T: Serialize>(body: &T) -> Result<String, UserError> {
     serde_json::to_string_pretty(&Document::new(body))
-        .map_err(|error| Fault::failed("the result cannot be written as JSON").why(error))
+        .map_err(|error| UserError::failed("cannot serialize the result as JSON").why(error))
 }
 
-/// A value, or a dash where there is none.
+/// Formats a value, or a dash for `None`.
 pub fn or_dash<T: ToString>(value: &Option<T>) -> String {
     value.as_ref().map_or_else(|| "-".to_owned(), T::to_string)
 }
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_for_people_and_for_scripts() {
+    fn rows_render_as_table_and_tsv() {
         let mut rows = Rows::new(&["node", "ike_sas>"]);
         rows.push(vec!["edge-1".into(), "4,181".into()]);
         rows.push(vec!["a\tb\nc".into(), "7".into()]);

@@ -9,31 +9,34 @@ use raft::{Cluster, Opened, Options};
 use tokio::sync::watch;
 
 use crate::cluster::mesh;
-use crate::cluster::rpc::{Asks, Nobody};
-use crate::cluster::time::Calendar;
+use crate::cluster::rpc::{NoTransport, Rpc};
+use crate::cluster::time::ClusterClock;
 use crate::config::Timing;
 use crate::config::active::CurrentGateway;
-use crate::daemon::failover::Wires;
+use crate::daemon::failover::FailoverConfig;
 use crate::daemon::member;
 use crate::datapath::{self, Worker};
-use crate::failover::monitor::Lookout;
-use crate::failover::replay_checkpoint::Marks;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::replay_checkpoint::ReplayCheckpoints;
 use crate::io::Offload;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::fake::FakeInside;
 use crate::observe::Observe;
-use crate::segment::Shared;
-use crate::segment::migration::Luggage;
-use crate::segment::supervisor::Routes;
-use crate::segment::view::Promised;
-use crate::steering::filter_handle::Opener;
+use crate::segment::NodeContext;
+use crate::segment::migration::MigrationStore;
+use crate::segment::supervisor::Mailboxes;
+use crate::segment::view::AddressReservations;
+use crate::steering::filter_handle::FilterHandle;
 
-pub(crate) async fn member(dir: &std::path::Path) -> (Shared, Routes, watch::Sender<bool>) {
-    member_with(dir, Asks::new(Arc::new(Nobody))).await
+pub(crate) async fn member(dir: &std::path::Path) -> (NodeContext, Mailboxes, watch::Sender<bool>) {
+    member_with(dir, Rpc::new(Arc::new(NoTransport))).await
 }
 
-/// A member whose packet side has no sockets. The directory must outlive it.
-pub(crate) async fn member_with(dir: &std::path::Path, asks: Asks) -> (Shared, Routes, watch::Sender<bool>) {
+/// Starts a member whose datapath has no sockets. The directory must outlive it.
+pub(crate) async fn member_with(
+    dir: &std::path::Path,
+    rpc: Rpc,
+) -> (NodeContext, Mailboxes, watch::Sender<bool>) {
     let options = Options {
         data_dir: dir.to_owned(),
         storage_key_file: None,
@@ -46,50 +49,52 @@ pub(crate) async fn member_with(dir: &std::path::Path, asks: Asks) -> (Shared, R
         name: "edge-1".into(),
         address: "192.0.2.1:7400".into(),
         software: "0.1.0".into(),
-        speaks: raft::state::speaks(),
+        max_version: raft::state::supported_version(),
     };
     let cluster: Cluster = match Cluster::open(options).await.unwrap() {
-        Opened::Vacant(vacant) => vacant.init("lab", me.clone(), SystemClock.utc()).await.unwrap(),
+        Opened::Uninitialized(uninitialized) => {
+            uninitialized.init("lab", me.clone(), SystemClock.utc()).await.unwrap()
+        }
         Opened::Member(cluster) => cluster,
     };
     let (inside, _hand) = FakeInside::new(Offload::default());
-    let worker = Worker { ports: Vec::new(), inside: Box::new(inside), seen_by_all: Default::default() };
+    let worker = Worker { ports: Vec::new(), inside: Box::new(inside), shared_mac: Default::default() };
     let (worker, reports, _threads) = datapath::start(vec![worker]).unwrap();
     tokio::spawn(async move {
         let mut reports = reports;
         while reports.recv().await.is_some() {}
     });
-    let shared = Shared {
+    let context = NodeContext {
         cluster,
         gateway: CurrentGateway::default(),
         worker,
         observe: Observe::new(),
-        promised: Promised::default(),
-        marks: Marks::open(dir),
-        luggage: Luggage::default(),
-        asks,
-        lookout: Lookout::new(Timing::CI.suspect_ms, Timing::CI.probe_ms),
-        calendar: Calendar::default(),
-        radius: crate::radius::Servers::new(Observe::new()),
+        reservations: AddressReservations::default(),
+        checkpoints: ReplayCheckpoints::open(dir),
+        migration_store: MigrationStore::default(),
+        rpc,
+        monitor: PeerMonitor::new(Timing::CI.suspect_ms, Timing::CI.probe_ms),
+        cluster_clock: ClusterClock::default(),
+        radius: crate::radius::RadiusClient::new(Observe::new()),
     };
-    let routes = Routes::default();
+    let mailboxes = Mailboxes::default();
     let stop = watch::Sender::new(false);
-    let wires = Wires {
-        port: mesh::Port::open("127.0.0.1:0".parse().unwrap()).unwrap(),
+    let wires = FailoverConfig {
+        port: mesh::MeshPort::open("127.0.0.1:0".parse().unwrap()).unwrap(),
         links: Arc::new(TlsLinks::bind("127.0.0.1:0".parse().unwrap(), &raft::timing::CI).await.unwrap()),
         timing: Timing::CI,
     };
-    member::start(shared.clone(), me, routes.clone(), Opener::new().0, wires, stop.subscribe())
+    member::start(context.clone(), me, mailboxes.clone(), FilterHandle::new().0, wires, stop.subscribe())
         .await
         .unwrap();
-    (shared, routes, stop)
+    (context, mailboxes, stop)
 }
 
-/// As a daemon ends: no actor takes the end of the others for a fault and ends the process with it.
-pub(crate) async fn end(shared: &Shared, stop: &watch::Sender<bool>) {
+/// Shuts down like a daemon, so that no actor treats the exit of another as a failure and exits the process.
+pub(crate) async fn end(context: &NodeContext, stop: &watch::Sender<bool>) {
     stop.send_replace(true);
-    shared.asks.leave();
-    shared.cluster.shutdown().await;
+    context.rpc.leave();
+    context.cluster.shutdown().await;
 }
 
 pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
@@ -99,11 +104,11 @@ pub(crate) async fn until(mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("it never came about");
+    panic!("timed out waiting for the condition");
 }
 
-/// Agrees on a configuration without connections.
-pub(crate) async fn configure(shared: &Shared) {
+/// Commits a configuration without connections.
+pub(crate) async fn configure(context: &NodeContext) {
     let configure = Configure {
         expected_revision: 0,
         toml: "version = 1\n".into(),
@@ -112,11 +117,11 @@ pub(crate) async fn configure(shared: &Shared) {
         at: SystemClock.utc(),
         by: "edge-1".into(),
     };
-    shared.cluster.propose(Command::Configure(configure)).await.unwrap();
-    until(|| shared.gateway.next().is_some()).await;
+    context.cluster.propose(Command::Configure(configure)).await.unwrap();
+    until(|| context.gateway.pending().is_some()).await;
 }
 
-/// What steering does once the networks are routed.
-pub(crate) fn enforce(shared: &Shared) {
-    shared.gateway.enforce(shared.gateway.next().unwrap());
+/// Enforces the pending configuration, as steering does once its networks are routed.
+pub(crate) fn enforce(context: &NodeContext) {
+    context.gateway.enforce(context.gateway.pending().unwrap());
 }

@@ -1,4 +1,4 @@
-//! Steering in real network namespaces: what clients on a link see of a node that holds, releases, loses and takes
+//! Tests steering in real network namespaces: what hosts on a link observe when a node holds, releases, loses and takes
 //! over its service addresses.
 //!
 //! ```text
@@ -7,9 +7,9 @@
 //!                             2001:db8:1::1, 2001:db8:2::1    (service addresses; .11 and ::11 are the node's own)
 //! ```
 //!
-//! Each test runs itself again inside its gateway's namespace. Without the right to make namespaces it says so and
-//! passes.
-#![allow(clippy::unwrap_used)] // a test file: the helpers of tests may fail as tests do
+//! Each test re-executes itself in its gateway's namespace. Without permission to create namespaces, it prints a skip
+//! message and passes.
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 use std::future::Future;
 use std::net::IpAddr;
@@ -20,7 +20,9 @@ use std::time::{Duration, Instant};
 use ipsec::policy::Network;
 use node::io::netlink::{Netlink, ROUTE_PROTOCOL, Via};
 use node::io::{InnerBatch, Inside, TunDevice, TunOptions};
-use node::steering::{Config, Entitled, Mode, Probe, ServiceAddress, Side, Steering, SteeringError, Ways};
+use node::steering::{
+    Config, Entitled, Mode, Probe, RouteManager, ServiceAddress, Side, Steering, SteeringError,
+};
 
 const INSIDE: &str = "PONTOON_TEST_WORLD";
 const TUN: &str = "pontoon0";
@@ -28,152 +30,145 @@ const SERVICE: [&str; 2] = ["192.0.2.1", "2001:db8:1::1"];
 
 #[test]
 fn service_addresses_are_answered_while_they_are_held() {
-    in_world("service_addresses_are_answered_while_they_are_held", async |world| {
+    in_test_env("service_addresses_are_answered_while_they_are_held", async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
         assert_eq!(steering.advice(), []);
         for ip in SERVICE {
-            assert!(!world.client_reaches(ip).await, "{ip} before it is held");
+            assert!(!env.client_reaches(ip).await, "{ip} before it is held");
         }
-        world.forget_neighbours();
-        steering.hold(Probe::Ask, always()).await.unwrap();
+        env.flush_neighbours();
+        steering.hold(Probe::Send, always()).await.unwrap();
         let ours = mac_of(None, "out0");
         for ip in SERVICE {
-            assert!(world.client_reaches(ip).await, "{ip} while it is held");
-            assert_eq!(world.client_cache(ip).as_ref(), Some(&ours), "{ip}");
+            assert!(env.client_reaches(ip).await, "{ip} while it is held");
+            assert_eq!(env.client_cache(ip).as_ref(), Some(&ours), "{ip}");
         }
-        // Learned from the answer, not only from the announcement.
-        world.forget_neighbours();
+        // The client also learns the address from a reply, not only from the announcement.
+        env.flush_neighbours();
         for ip in SERVICE {
-            assert!(world.client_reaches(ip).await, "{ip} asked for");
+            assert!(env.client_reaches(ip).await, "{ip} after address resolution");
         }
-        assert!(steering.answers().unwrap().answered >= 2);
+        assert!(steering.announce_stats().unwrap().answered >= 2);
         steering.release();
-        world.forget_neighbours();
+        env.flush_neighbours();
         for ip in SERVICE {
-            assert!(!world.client_reaches(ip).await, "{ip} after release");
+            assert!(!env.client_reaches(ip).await, "{ip} after release");
         }
-        assert_eq!(steering.answers(), None);
+        assert_eq!(steering.announce_stats(), None);
         steering.down().await;
     });
 }
 
 #[test]
-fn a_takeover_is_announced_to_who_knew_the_former_holder() {
-    in_world("a_takeover_is_announced_to_who_knew_the_former_holder", async |world| {
+fn takeover_announcement_updates_neighbour_caches() {
+    in_test_env("takeover_announcement_updates_neighbour_caches", async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
         for ip in SERVICE {
-            world.client(&format!("ip neigh replace {ip} lladdr 02:00:00:00:00:99 dev eth0 nud reachable"));
+            env.client(&format!("ip neigh replace {ip} lladdr 02:00:00:00:00:99 dev eth0 nud reachable"));
         }
         steering.hold(Probe::Skip, always()).await.unwrap();
         let ours = mac_of(None, "out0");
         let start = Instant::now();
-        // Linux keeps an entry that is younger than a second: then a later announcement counts.
-        while !SERVICE.iter().all(|ip| world.client_cache(ip).as_ref() == Some(&ours)) {
-            assert!(
-                start.elapsed() < Duration::from_secs(5),
-                "{:?}",
-                SERVICE.map(|ip| world.client_cache(ip))
-            );
+        // Linux does not override an entry younger than one second; a later announcement then updates it.
+        while !SERVICE.iter().all(|ip| env.client_cache(ip).as_ref() == Some(&ours)) {
+            assert!(start.elapsed() < Duration::from_secs(5), "{:?}", SERVICE.map(|ip| env.client_cache(ip)));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        println!("caches follow after {:?}", start.elapsed());
-        assert_eq!(steering.answers().unwrap().answered, 0);
+        println!("caches updated after {:?}", start.elapsed());
+        assert_eq!(steering.announce_stats().unwrap().answered, 0);
     });
 }
 
 #[test]
-fn an_address_that_somebody_else_has_is_not_taken() {
-    in_world("an_address_that_somebody_else_has_is_not_taken", async |world| {
+fn address_in_use_by_another_host_is_not_claimed() {
+    in_test_env("address_in_use_by_another_host_is_not_claimed", async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
-        let stranger = mac_of(Some(&world.namespace("c")), "eth0");
+        let other_mac = mac_of(Some(&env.namespace("c")), "eth0");
         for (ip, prefix, nodad) in [(SERVICE[0], 24, ""), (SERVICE[1], 64, "nodad")] {
-            world.client(&format!("ip address add {ip}/{prefix} dev eth0 {nodad}"));
-            let error = steering.hold(Probe::Ask, always()).await.unwrap_err();
+            env.client(&format!("ip address add {ip}/{prefix} dev eth0 {nodad}"));
+            let error = steering.hold(Probe::Send, always()).await.unwrap_err();
             let text = error.to_string();
             let SteeringError::AddressTaken { ip: taken, .. } = error else { panic!("{text}") };
             assert_eq!(taken.to_string(), ip);
-            assert!(text.contains(&stranger), "{text}");
-            assert_eq!(steering.answers(), None);
-            world.client(&format!("ip address del {ip}/{prefix} dev eth0"));
+            assert!(text.contains(&other_mac), "{text}");
+            assert_eq!(steering.announce_stats(), None);
+            env.client(&format!("ip address del {ip}/{prefix} dev eth0"));
         }
-        steering.hold(Probe::Ask, always()).await.unwrap();
+        steering.hold(Probe::Send, always()).await.unwrap();
     });
 }
 
 #[test]
-fn a_stranger_who_claims_a_held_address_is_noticed_and_answered() {
-    in_world("a_stranger_who_claims_a_held_address_is_noticed_and_answered", async |world| {
+fn conflicting_claim_is_counted_and_address_is_defended() {
+    in_test_env("conflicting_claim_is_counted_and_address_is_defended", async |env| {
         let _tun = open_tun();
         let (mut steering, _) = Steering::up(config()).await.unwrap();
         steering.hold(Probe::Skip, always()).await.unwrap();
-        world.client("ip address add 192.0.2.1/24 dev eth0");
-        let before = steering.answers().unwrap();
+        env.client("ip address add 192.0.2.1/24 dev eth0");
+        let before = steering.announce_stats().unwrap();
         assert_eq!(before.conflicts, 0);
-        // Asking for a neighbour with the address as source claims it.
-        world.forget_neighbours();
-        in_background(format!(
-            "ip netns exec {} ping -c 1 -W 1 -I 192.0.2.1 192.0.2.11",
-            world.namespace("c")
-        ))
-        .await;
-        let after = steering.answers().unwrap();
+        // An ARP request with the address as its sender claims the address.
+        env.flush_neighbours();
+        in_background(format!("ip netns exec {} ping -c 1 -W 1 -I 192.0.2.1 192.0.2.11", env.namespace("c")))
+            .await;
+        let after = steering.announce_stats().unwrap();
         assert!(after.conflicts >= 1 && after.announced > before.announced, "{after:?}");
     });
 }
 
 #[test]
 fn routes_open_with_the_tun_and_stay_closed_without_it() {
-    in_world("routes_open_with_the_tun_and_stay_closed_without_it", async |_| {
+    in_test_env("routes_open_with_the_tun_and_stay_closed_without_it", async |_| {
         let pools = [network("10.99.0.0/16"), network("2001:db8:99::/64")];
         let inner = ["10.99.1.1", "2001:db8:99::1"];
         // A default route, into which traffic would leak.
         run("ip route add default via 192.0.2.50");
         run("ip route add default via 2001:db8:1::50");
         let tun = open_tun();
-        let (mut steering, mut ways) = Steering::up(config()).await.unwrap();
-        ways.set(&pools).await.unwrap();
+        let (mut steering, mut routes) = Steering::up(config()).await.unwrap();
+        routes.set(&pools).await.unwrap();
         for ip in inner {
             assert_eq!(device_towards(ip).as_deref(), Some(TUN), "{ip}");
         }
-        assert_eq!(ours().await, (2, 2));
+        assert_eq!(route_counts().await, (2, 2));
 
-        // As after kill -9: the TUN goes, nobody cleans up.
+        // Simulate kill -9: the TUN device disappears without any clean-up.
         steering.release();
-        std::mem::forget((steering, ways));
+        std::mem::forget((steering, routes));
         drop(tun);
         for ip in inner {
             assert_eq!(device_towards(ip), None, "{ip} must not take the default route");
         }
-        assert_eq!(ours().await, (0, 2));
+        assert_eq!(route_counts().await, (0, 2));
 
-        // The next start takes over what it finds.
+        // The next start adopts the remaining routes.
         let _tun = open_tun();
-        let (steering, mut ways) = Steering::up(config()).await.unwrap();
-        assert_eq!(ours().await, (0, 2), "closed until the networks are known again");
-        ways.set(&pools).await.unwrap();
-        assert_eq!(ours().await, (2, 2));
-        ways.set(&[network("10.98.0.0/16")]).await.unwrap();
+        let (steering, mut routes) = Steering::up(config()).await.unwrap();
+        assert_eq!(route_counts().await, (0, 2), "closed until the networks are known again");
+        routes.set(&pools).await.unwrap();
+        assert_eq!(route_counts().await, (2, 2));
+        routes.set(&[network("10.98.0.0/16")]).await.unwrap();
         assert_eq!(device_towards("10.98.0.1").as_deref(), Some(TUN));
-        assert_eq!(device_towards(inner[0]).as_deref(), Some("out0"), "no pool any more");
-        assert_eq!(ours().await, (1, 1));
+        assert_eq!(device_towards(inner[0]).as_deref(), Some("out0"), "no longer a pool");
+        assert_eq!(route_counts().await, (1, 1));
 
-        ways.close().await;
+        routes.close().await;
         steering.down().await;
         assert_eq!(device_towards("10.98.0.1"), None);
-        assert_eq!(ours().await, (0, 1));
+        assert_eq!(route_counts().await, (0, 1));
         assert!(!text("ip address show dev pontoon0").contains("192.0.2.1"));
-        Ways::purge().await.unwrap();
-        assert_eq!(ours().await, (0, 0));
-        assert!(text("ip route").contains("default via 192.0.2.50"), "routes of others are not touched");
+        RouteManager::purge().await.unwrap();
+        assert_eq!(route_counts().await, (0, 0));
+        assert!(text("ip route").contains("default via 192.0.2.50"), "other programs' routes are unchanged");
     });
 }
 
 #[test]
-fn a_steering_that_is_only_dropped_cleans_up_too() {
-    in_world("a_steering_that_is_only_dropped_cleans_up_too", async |_| {
+fn dropping_steering_removes_service_addresses() {
+    in_test_env("dropping_steering_removes_service_addresses", async |_| {
         let _tun = open_tun();
         let (steering, _) = Steering::up(config()).await.unwrap();
         assert!(text("ip address show dev pontoon0").contains("192.0.2.1/32"));
@@ -190,12 +185,12 @@ fn a_steering_that_is_only_dropped_cleans_up_too() {
 
 #[test]
 fn packets_for_clients_come_through_the_inside_service_address_into_the_tun() {
-    in_world("packets_for_clients_come_through_the_inside_service_address_into_the_tun", async |world| {
+    in_test_env("packets_for_clients_come_through_the_inside_service_address_into_the_tun", async |env| {
         let mut tun = open_tun();
-        let (mut steering, mut ways) = Steering::up(config()).await.unwrap();
-        ways.set(&[network("10.99.0.0/16")]).await.unwrap();
+        let (mut steering, mut routes) = Steering::up(config()).await.unwrap();
+        routes.set(&[network("10.99.0.0/16")]).await.unwrap();
         steering.hold(Probe::Skip, always()).await.unwrap();
-        let server = world.namespace("s");
+        let server = env.namespace("s");
         run(&format!("ip -n {server} route add 10.99.0.0/16 via 10.10.0.1"));
         let ping = tokio::spawn(in_background(format!("ip netns exec {server} ping -c 2 -W 1 10.99.0.5")));
         let start = Instant::now();
@@ -214,11 +209,11 @@ fn packets_for_clients_come_through_the_inside_service_address_into_the_tun() {
     });
 }
 
-/// What one node passes on to another must fit the link between them.
+/// Relayed packets must fit the MTU of the link between the nodes.
 //= test CL-39
 #[test]
-fn the_device_leaves_room_for_the_way_between_nodes() {
-    in_world("the_device_leaves_room_for_the_way_between_nodes", async |_| {
+fn tun_mtu_leaves_room_for_relay_headers() {
+    in_test_env("tun_mtu_leaves_room_for_relay_headers", async |_| {
         let _tun = open_tun();
         for (link, own, mtu) in [
             (1_500, "192.0.2.11", 1_400),
@@ -228,18 +223,18 @@ fn the_device_leaves_room_for_the_way_between_nodes() {
             (1_300, "198.51.100.1", 1_400),
         ] {
             run(&format!("ip link set out0 mtu {link}"));
-            let between = Some(own.parse().unwrap());
-            let (steering, _) = Steering::up(Config { between, ..config() }).await.unwrap();
+            let cluster_address = Some(own.parse().unwrap());
+            let (steering, _) = Steering::up(Config { cluster_address, ..config() }).await.unwrap();
             let shown = text("ip link show dev pontoon0");
-            assert!(shown.contains(&format!("mtu {mtu} ")), "{own} of a link of {link}: {shown}");
+            assert!(shown.contains(&format!("mtu {mtu} ")), "{own} on a link with MTU {link}: {shown}");
             steering.down().await;
         }
     });
 }
 
 #[test]
-fn what_does_not_fit_is_told_with_a_fix_and_changes_nothing() {
-    in_world("what_does_not_fit_is_told_with_a_fix_and_changes_nothing", async |_| {
+fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
+    in_test_env("unsuitable_host_is_reported_with_fix_and_left_unchanged", async |_| {
         let _tun = open_tun();
         let with = |change: fn(&mut Config)| {
             let mut config = config();
@@ -254,9 +249,10 @@ fn what_does_not_fit_is_told_with_a_fix_and_changes_nothing() {
         };
         refused(with(|c| c.tun = "tun9".into()), "no device tun9", "inside.tun").await;
         refused(with(|c| c.outside.device = "eth9".into()), "no device eth9", "outside.device").await;
-        refused(with(|c| c.inside.device = TUN.into()), "pontoon0 is no Ethernet device", "external").await;
+        refused(with(|c| c.inside.device = TUN.into()), "pontoon0 is not an Ethernet device", "external")
+            .await;
         let moved = with(|c| c.outside.addresses[0] = service("198.51.100.1", 24));
-        refused(moved, "no own address on out0", "ip address add").await;
+        refused(moved, "no address on out0", "ip address add").await;
         let own = with(|c| c.outside.addresses[0] = service("192.0.2.11", 24));
         refused(own, "192.0.2.11 is already installed on out0", "remove").await;
         run("sysctl -qw net.ipv4.conf.in0.forwarding=0");
@@ -267,28 +263,28 @@ fn what_does_not_fit_is_told_with_a_fix_and_changes_nothing() {
         run("ip link set in0 up");
         run("ip address replace 2001:db8:2::11/64 dev in0 nodad");
 
-        let (_steering, mut ways) = Steering::up(config()).await.unwrap();
+        let (_steering, mut routes) = Steering::up(config()).await.unwrap();
         for (wide, expected) in [
-            ("0.0.0.0/0", "is everything"),
-            ("::/0", "is everything"),
+            ("0.0.0.0/0", "is a default route"),
+            ("::/0", "is a default route"),
             ("192.0.2.0/24", "contains 192.0.2."),
             ("10.10.0.0/25", "contains 10.10.0."),
         ] {
-            let error = ways.set(&[network("10.99.0.0/16"), network(wide)]).await.unwrap_err();
+            let error = routes.set(&[network("10.99.0.0/16"), network(wide)]).await.unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
-            assert_eq!(ours().await, (0, 0), "{wide}: all or nothing");
+            assert_eq!(route_counts().await, (0, 0), "{wide}: all or nothing");
         }
-        // Part of the link, but with none of our addresses in it.
-        ways.set(&[network("10.10.0.128/25"), network("10.0.0.0/8")]).await.unwrap();
+        // These overlap the link's subnet without cutting off any of the node's addresses.
+        routes.set(&[network("10.10.0.128/25"), network("10.0.0.0/8")]).await.unwrap();
         run("sysctl -qw net.ipv6.conf.all.forwarding=0");
-        let error = ways.set(&[network("2001:db8:99::/64")]).await.unwrap_err();
+        let error = routes.set(&[network("2001:db8:99::/64")]).await.unwrap_err();
         assert!(error.to_string().contains("net.ipv6.conf.all.forwarding"), "{error}");
     });
 }
 
 #[test]
-fn settings_that_only_hurt_several_nodes_are_advised_of() {
-    in_world("settings_that_only_hurt_several_nodes_are_advised_of", async |_| {
+fn cluster_only_sysctl_problems_are_warnings() {
+    in_test_env("cluster_only_sysctl_problems_are_warnings", async |_| {
         let _tun = open_tun();
         run("sysctl -qw net.ipv4.conf.all.arp_announce=0");
         run("sysctl -qw net.ipv4.conf.in0.arp_announce=2");
@@ -300,40 +296,40 @@ fn settings_that_only_hurt_several_nodes_are_advised_of() {
     });
 }
 
-/// Three namespaces; who made them removes them.
-struct World {
+/// Three network namespaces, removed by the process that created them.
+struct TestEnv {
     name: String,
-    made_here: bool,
+    is_owner: bool,
 }
 
-/// Runs `body` in a gateway of its own.
-fn in_world<F: Future<Output = ()>>(test: &str, body: impl FnOnce(World) -> F) {
+/// Runs `body` in a new gateway namespace.
+fn in_test_env<F: Future<Output = ()>>(test: &str, body: impl FnOnce(TestEnv) -> F) {
     if let Ok(name) = std::env::var(INSIDE) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        return runtime.block_on(body(World { name, made_here: false }));
+        return runtime.block_on(body(TestEnv { name, is_owner: false }));
     }
     let short: String = test.chars().filter(char::is_ascii_alphabetic).take(12).collect();
-    let Some(world) = World::build(format!("pt{}{short}", process::id())) else {
-        println!("SKIPPED {test}: no permission to make network namespaces");
+    let Some(env) = TestEnv::build(format!("pt{}{short}", process::id())) else {
+        println!("SKIPPED {test}: no permission to create network namespaces");
         return;
     };
     let status = Command::new("ip")
-        .args(["netns", "exec", &world.namespace("g")])
+        .args(["netns", "exec", &env.namespace("g")])
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture"])
-        .env(INSIDE, &world.name)
+        .env(INSIDE, &env.name)
         .status()
         .unwrap();
     assert!(status.success(), "{test} failed in its namespace");
 }
 
-impl World {
-    fn build(name: String) -> Option<World> {
+impl TestEnv {
+    fn build(name: String) -> Option<TestEnv> {
         if !succeeds(&format!("ip netns add {name}g")) {
             return None;
         }
-        let world = World { name, made_here: true };
-        let [gateway, client, server] = ["g", "c", "s"].map(|role| world.namespace(role));
+        let env = TestEnv { name, is_owner: true };
+        let [gateway, client, server] = ["g", "c", "s"].map(|role| env.namespace(role));
         run(&format!("ip netns add {client}"));
         run(&format!("ip netns add {server}"));
         let out = ["192.0.2.11/24", "2001:db8:1::11/64", "192.0.2.50/24", "2001:db8:1::50/64"];
@@ -359,10 +355,10 @@ impl World {
         ] {
             run(&format!("ip netns exec {gateway} sysctl -qw {setting}"));
         }
-        Some(world)
+        Some(env)
     }
 
-    /// `role`: g, c or s.
+    /// Returns the namespace name for `role`: `g`, `c` or `s`.
     fn namespace(&self, role: &str) -> String {
         format!("{}{role}", self.name)
     }
@@ -376,21 +372,21 @@ impl World {
         in_background(format!("ip netns exec {} ping -c 1 -W 1 {ip}", self.namespace("c"))).await
     }
 
-    /// The Ethernet address that the client has in its cache for `ip`.
+    /// Returns the MAC address for `ip` in the client's neighbour cache.
     fn client_cache(&self, ip: &str) -> Option<String> {
         word_after(&self.client(&format!("ip neigh show {ip} dev eth0")), "lladdr")
     }
 
-    fn forget_neighbours(&self) {
+    fn flush_neighbours(&self) {
         for family in ["-4", "-6"] {
             self.client(&format!("ip {family} neigh flush all"));
         }
     }
 }
 
-impl Drop for World {
+impl Drop for TestEnv {
     fn drop(&mut self) {
-        if self.made_here {
+        if self.is_owner {
             for role in ["g", "c", "s"] {
                 succeeds(&format!("ip netns del {}", self.namespace(role)));
             }
@@ -406,7 +402,7 @@ fn config() -> Config {
     Config {
         tun: TUN.into(),
         mtu: 1_400,
-        between: None,
+        cluster_address: None,
         outside: Side {
             device: "out0".into(),
             addresses: vec![service(SERVICE[0], 24), service(SERVICE[1], 64)],
@@ -429,19 +425,19 @@ fn network(text: &str) -> Network {
     Network { address: address.parse::<IpAddr>().unwrap(), prefix: prefix.parse().unwrap() }
 }
 
-/// Goes away when it is dropped, as the node's own does when the process ends.
+/// Opens a TUN device that disappears on drop, as the node's does when its process exits.
 fn open_tun() -> TunDevice {
     TunDevice::open(&TunOptions { offload: false, ..TunOptions::new(TUN, 1_500) }).unwrap()
 }
 
-/// Routes of ours: (into the TUN, blackholes).
-async fn ours() -> (usize, usize) {
+/// Counts pontoon's routes: (into the TUN, blackholes).
+async fn route_counts() -> (usize, usize) {
     let routes = Netlink::open().unwrap().routes(|entry| entry.protocol == ROUTE_PROTOCOL).await.unwrap();
     let closed = routes.iter().filter(|entry| entry.route.via == Via::Blackhole).count();
     (routes.len() - closed, closed)
 }
 
-/// Where a packet would leave; `None` when it would not.
+/// Returns the output device for `ip`, or `None` if the packet would be dropped.
 fn device_towards(ip: &str) -> Option<String> {
     let shown = output(&format!("ip route get {ip}"));
     let text = String::from_utf8(shown.stdout).unwrap();
@@ -462,7 +458,7 @@ fn word_after(text: &str, word: &str) -> Option<String> {
     words.next().map(str::to_owned)
 }
 
-/// Whether the command succeeds. The runtime goes on answering meanwhile.
+/// Runs a command on the blocking pool, so that the responder tasks keep running, and returns whether it succeeded.
 async fn in_background(line: String) -> bool {
     tokio::task::spawn_blocking(move || succeeds(&line)).await.unwrap()
 }

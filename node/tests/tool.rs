@@ -1,4 +1,4 @@
-//! The binary as a script sees it: streams, exit codes, pipes, colours. No daemon is needed.
+//! Tests the binary as scripts use it: streams, exit codes, pipes and colours. No daemon is needed.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -9,15 +9,15 @@ fn pontoon(args: &[&str]) -> Output {
         .env("PONTOON_SOCKET", "/nowhere/control.sock")
         .env_remove("NO_COLOR")
         .output()
-        .expect("the binary is there")
+        .expect("the binary starts")
 }
 
-fn text(octets: &[u8]) -> String {
-    String::from_utf8(octets.to_vec()).expect("what is printed is UTF-8")
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).expect("the output is UTF-8")
 }
 
 #[test]
-fn results_go_to_stdout_and_faults_to_stderr() {
+fn results_go_to_stdout_and_errors_to_stderr() {
     let version = pontoon(&["version"]);
     assert_eq!(version.status.code(), Some(0));
     assert!(text(&version.stdout).starts_with("pontoon ") && version.stderr.is_empty());
@@ -50,14 +50,14 @@ fn version_reports_fault_injection() {
 }
 
 #[test]
-fn no_colour_where_nobody_looks() {
+fn piped_output_has_no_colour() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("gateway.toml");
     std::fs::write(&file, "version = 2\n").expect("written");
     let check = pontoon(&["check", file.to_str().expect("UTF-8")]);
     assert_eq!(check.status.code(), Some(2));
-    let drawn = text(&check.stdout);
-    assert!(drawn.contains("gateway.toml:1:11]") && !drawn.contains('\u{1b}'), "{drawn}");
+    let rendered = text(&check.stdout);
+    assert!(rendered.contains("gateway.toml:1:11]") && !rendered.contains('\u{1b}'), "{rendered}");
 }
 
 #[test]
@@ -67,15 +67,15 @@ fn a_closed_pipe_is_success() {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("the binary is there");
+        .expect("the binary starts");
     drop(child.stdout.take());
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("the process exits");
     assert_eq!(output.status.code(), Some(0));
     assert!(output.stderr.is_empty(), "{}", text(&output.stderr));
 }
 
 #[test]
-fn the_files_that_are_shipped_are_right() {
+fn shipped_config_files_are_valid() {
     let dist = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
     let node = pontoon(&["check", dist.join("node.toml").to_str().expect("UTF-8")]);
     assert_eq!(node.status.code(), Some(0), "{}", text(&node.stdout));

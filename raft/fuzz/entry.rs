@@ -1,9 +1,9 @@
-//! The ways into `raft` for octets that others wrote, as a fuzzer sees them: other nodes, newcomers, and the disk. No
-//! panic, and what was understood comes out as it went in.
+//! Fuzz entry points for external input to `raft`: from other nodes, joining nodes and the disk. No input may cause a
+//! panic, and anything that decodes must round-trip.
 //!
-//! The parsers are nobody else's business, so this file is a module of the crate, in its tests and under a fuzzer. The
-//! corpus that is kept here runs through it in `cargo test`. `cargo fuzz-all` gives it to a fuzzer.
-#![allow(missing_docs, clippy::missing_panics_doc, reason = "to panic is what this is for")]
+//! The parsers are private, so this file is compiled as a module of the crate for tests and fuzzing. `cargo test`
+//! replays the stored corpus, and `cargo fuzz-all` runs a fuzzer.
+#![allow(missing_docs, clippy::missing_panics_doc, reason = "these functions report failures by panicking")]
 
 use crypto::Secret;
 use prost::Message;
@@ -17,7 +17,7 @@ use crate::store::wal::frame as log;
 use crate::transport::message::{Body, Frame};
 use crate::transport::{Reply, Request};
 
-/// A name, and what takes the octets.
+/// A target's name and function.
 pub type EntryPoint = (&'static str, fn(&[u8]));
 
 /// Every entry point with the name of its target and corpus.
@@ -31,17 +31,17 @@ pub const ALL: [EntryPoint; 7] = [
     ("snapshot", snapshot),
 ];
 
-/// What another node sends on a link, behind its length.
+/// Fuzzes a link frame, without its length prefix.
 pub fn frame(data: &[u8]) {
     let Ok((id, body)) = Frame::decode_wiping(Secret::from(data.to_vec())) else { return };
     let again = |body: Body| {
-        let octets = Frame::new(id, body).encode_to_vec();
-        Frame::decode_wiping(Secret::from(octets)).expect("what we write we read").1
+        let bytes = Frame::new(id, body).encode_to_vec();
+        Frame::decode_wiping(Secret::from(bytes)).expect("encoded data decodes").1
     };
     if let Ok(request) = Request::try_from(body.clone()) {
         assert_eq!(Request::try_from(again(Body::from(&request))), Ok(request.clone()));
         match request {
-            Request::Propose(octets) => command(octets.as_bytes()),
+            Request::Propose(bytes) => command(bytes.as_bytes()),
             Request::Append(append) => append.entries.iter().for_each(|entry| payload(&entry.payload)),
             _ => {}
         }
@@ -57,7 +57,7 @@ pub fn frame(data: &[u8]) {
     Frame::new(id, body).wipe();
 }
 
-/// What a newcomer asks, what it is answered, and the token that its administrator gives it.
+/// Fuzzes the join request, the join response and the token text.
 pub fn join(data: &[u8]) {
     if let Ok(request) = message::Request::decode(data) {
         let _ = PublicKey::parse(&request.public_key).map(|key| key.hash());
@@ -72,31 +72,31 @@ pub fn join(data: &[u8]) {
     }
 }
 
-/// An entry of the log, as it stands in its record on disk once that is opened.
+/// Fuzzes the unsealed payload of a log record.
 pub fn record(data: &[u8]) {
     let Ok(read) = Payload::decode(data) else { return };
-    let octets = PayloadMessage::from(&read).encode_to_vec();
-    assert_eq!(Payload::decode(&octets).as_ref(), Ok(&read));
+    let bytes = PayloadMessage::from(&read).encode_to_vec();
+    assert_eq!(Payload::decode(&bytes).as_ref(), Ok(&read));
     payload(&read);
 }
 
-/// A frame of the write-ahead log; and the same as its records, where the checksum is right.
+/// Fuzzes a write-ahead log frame. Input that is not a valid frame is parsed as bare records.
 pub fn wal(data: &[u8]) {
     let records = log::Frame::read(data).map_or(data, |frame| frame.records);
     for (change, _) in log::changes(records).unwrap_or_default() {
         if !matches!(change, log::Change::Entry(_)) {
             let mut builder = log::Builder::new(&log::GENESIS);
             builder.change(&change);
-            let (octets, ..) = builder.finish();
-            let frame = log::Frame::read(&octets).expect("what we write we read");
-            assert_eq!(log::changes(frame.records).expect("its records too")[0].0, change);
+            let (bytes, ..) = builder.finish();
+            let frame = log::Frame::read(&bytes).expect("encoded data decodes");
+            assert_eq!(log::changes(frame.records).expect("the frame's records decode")[0].0, change);
         }
     }
 }
 
 fn payload(payload: &Payload) {
-    if let Payload::Command(octets) = payload {
-        command(octets.as_bytes());
+    if let Payload::Command(bytes) = payload {
+        command(bytes.as_bytes());
     }
 }
 
@@ -106,28 +106,28 @@ pub fn command(data: &[u8]) {
     }
 }
 
-/// A log: commands behind their lengths of two octets, from the first on. Whatever a member proposes, no node may stop
-/// at it, since all would.
+/// Fuzzes a log of commands, each prefixed with a two-byte length. No command may stop a node, because it would stop
+/// all of them.
 pub fn apply(mut data: &[u8]) {
     let mut state = State::default();
-    // The founder's id lies below the first command.
+    // The founder's id must be below the index of the first command.
     let mut index = 1;
     while let Some((length, rest)) = data.split_first_chunk() {
-        let (octets, rest) = rest.split_at(rest.len().min(u16::from_be_bytes(*length).into()));
+        let (bytes, rest) = rest.split_at(rest.len().min(u16::from_be_bytes(*length).into()));
         data = rest;
-        let Ok(command) = Command::decode(octets) else { continue };
+        let Ok(command) = Command::decode(bytes) else { continue };
         index += 1;
         let _ = state.apply(index, &command);
         assert_eq!(state.check(), Ok(()), "after {}", command.kind());
     }
 }
 
-/// The replicated state as another node sends it, and as it stands on disk.
+/// Fuzzes a snapshot of the replicated state, as sent by another node or stored on disk.
 pub fn snapshot(mut data: &[u8]) {
     let Ok(state) = State::decode_snapshot(&mut data) else { return };
-    let mut octets = Vec::new();
-    state.encode_snapshot(&mut octets).expect("a vector takes all");
-    let again = State::decode_snapshot(&mut octets.as_slice()).expect("what we write we read");
+    let mut bytes = Vec::new();
+    state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
+    let again = State::decode_snapshot(&mut bytes.as_slice()).expect("encoded data decodes");
     assert_eq!(again.digest(), state.digest());
 }
 
@@ -141,7 +141,7 @@ mod samples;
 
 #[cfg(test)]
 #[test]
-fn the_kept_corpus_breaks_nothing() {
+fn stored_corpus_passes() {
     let fuzz = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
     if std::env::var_os("PONTOON_WRITE_CORPUS").is_some() {
         samples::write(&fuzz);

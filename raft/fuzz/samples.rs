@@ -1,6 +1,6 @@
-//! Messages as the code itself writes them, for the corpus: a fuzzer that starts from nothing learns little of a format.
+//! Generates valid messages as corpus seeds, because a fuzzer without seeds discovers little of a format.
 //!
-//! `PONTOON_WRITE_CORPUS=1 cargo test -p raft entry` writes those that are missing.
+//! `PONTOON_WRITE_CORPUS=1 cargo test -p raft entry` writes the missing ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,14 +15,15 @@ use crate::store::codec::PayloadMessage;
 use crate::store::{Entry, LogId, Members, Payload, Peer, Vote};
 use crate::transport::message::{Body, Frame, Hello};
 use crate::transport::{
-    Append, Appended, Ballot, BallotAnswer, Reply, Request, TransferLeader, Transferred, Unproposed,
+    Append, Appended, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply, TransferLeader,
+    Transferred,
 };
 
 pub fn write(fuzz: &Path) {
-    for (target, name, octets) in frames().into_iter().chain(joins()).chain(records()) {
+    for (target, name, bytes) in frames().into_iter().chain(joins()).chain(records()) {
         let path = fuzz.join("corpus").join(target).join(name);
         if !path.exists() {
-            std::fs::write(&path, octets).expect("the corpus can be written");
+            std::fs::write(&path, bytes).expect("the corpus can be written");
         }
     }
 }
@@ -48,7 +49,7 @@ fn frames() -> Vec<Sample> {
     let id = |index: u64| LogId { term: 3, node: 2, index };
     let (last, vote) = (Some(id(40)), Vote { term: 3, node: 2, committed: true });
     let entries = payloads().into_iter().zip(41..).map(|(payload, at)| Entry { id: id(at), payload });
-    let ballot = Ballot { vote, last, transfer: true, marked: false };
+    let vote_request = RequestVote { vote, last, transfer: true, marked: false };
     let command = Arc::new(Command::SetClusterVersion(2).encode().into());
     let requests = [
         Request::Append(Append {
@@ -58,8 +59,8 @@ fn frames() -> Vec<Sample> {
             committed: last,
             proof: None,
         }),
-        Request::Vote(ballot),
-        Request::PreVote(ballot),
+        Request::Vote(vote_request),
+        Request::PreVote(vote_request),
         Request::TransferLeader(TransferLeader { from: vote, to: NodeId(3), last }),
         Request::Propose(command),
         Request::Barrier,
@@ -69,11 +70,11 @@ fn frames() -> Vec<Sample> {
     let replies = [
         Reply::Append(Appended::Part(last)),
         Reply::Append(Appended::HigherVote(vote)),
-        Reply::Vote(BallotAnswer { vote, granted: true, last, integrity: None }),
+        Reply::Vote(RequestVoteReply { vote, granted: true, last, integrity: None }),
         Reply::TransferLeader(Transferred::NotFlushed { expected: last, actual: None }),
         Reply::Digest(Some([7; 32])),
         Reply::Proposed(Ok(41)),
-        Reply::Proposed(Err(Unproposed::NotLeader(leader))),
+        Reply::Proposed(Err(ProposalFailure::NotLeader(leader))),
     ];
     let hello =
         Hello { speaks_min: 1, speaks_max: 1, cluster: vec![1; 16], from: 2, to: 3, lane: 1, speaks: 1 };

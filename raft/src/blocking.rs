@@ -1,11 +1,13 @@
-//! Long work beside the tasks of a runtime: reading a log back, writing a snapshot, the digest of a whole state.
+//! Runs blocking work, such as reading the log, writing a snapshot or computing a digest, without stalling the runtime.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinError;
 
-/// Runs `work` where nobody waits for it but the caller: on a thread of its own. A runtime with one thread is one of a
-/// test or a simulation, where the same things shall happen in the same order every time: there it is done at once.
-pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+/// Runs `work` on a blocking thread. On a single-threaded runtime, which only tests and the simulation use, runs it
+/// inline to keep the order of events deterministic.
+pub async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => Ok(work()),
         _ => tokio::task::spawn_blocking(work).await,

@@ -1,21 +1,20 @@
-//! The replicated state, the log that carries it, and the links between nodes.
+//! The replicated state, its Raft log, and the links between nodes.
 //!
 //! ```text
-//!   handle    Cluster: open, init, propose, commit, state, applied       what the node uses
-//!   begin     how a vacant node becomes a member
-//!   continuity   detects a restored disk, and starts a new era when a majority has one
-//!   forward   a proposal on its way to whoever leads
-//!   state     what is replicated: pure, deterministic; knows no openraft, no tokio, no time
-//!   store     what is on disk: log, votes, snapshots, identity, storage key
-//!   glue      openraft, between the three; no other file names it
-//!   links     the links between nodes: mutual TLS
-//!   join      how a node gets in           votes     who votes follows from who is a member
-//!   timing    Raft's times by profile          timings   how long commits and flushes take
-//!   progress  how far this node is with its start and with catching up
-//!   upkeep    snapshots, and new generations of the storage key
+//!   cluster     Cluster: open, init, propose, commit, state, applied; membership changes and maintenance
+//!   join        the protocol by which a node joins a cluster
+//!   continuity  detects a restored disk, and starts a new era when a majority has one
+//!   adapter     connects openraft to state, store and transport; no other module refers to openraft
+//!   transport   the links between nodes, over mutual TLS
+//!   store       data on disk: log, votes, snapshots, identity, storage key
+//!   pki         the cluster CA and node certificates
+//!   state       the replicated state: pure and deterministic, without openraft, tokio or clocks
+//!   progress    this node's progress in starting and catching up
+//!   timing      Raft's timing profiles
+//!   metrics     latency histograms of commits and flushes
 //! ```
 //!
-//! Of IPsec this crate knows the records and their types, not the protocol.
+//! This crate depends on IPsec's records and types, but not on the protocol logic.
 #![forbid(unsafe_code)]
 
 mod adapter;
@@ -40,9 +39,9 @@ mod types;
 
 pub use adapter::Applied;
 pub use cluster::bootstrap::Admission;
-pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Vacant, WeakCluster};
+pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};
 pub use progress::SnapshotProgress;
 pub use types::{ProposeError, RaftStatus, Role};
 
-/// Whether this build can speak the unreleased next cluster version: see [`state::speaks`].
+/// Whether this build supports the unreleased next cluster version: see [`state::speaks`].
 pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");

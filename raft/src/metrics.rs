@@ -1,7 +1,7 @@
-//! How long commits and flushes take, for metrics and for choosing a timing profile.
+//! Latency histograms of commits and flushes, for metrics and for choosing a timing profile.
 //!
-//! Fixed buckets, four to each doubling from 1 microsecond to about a minute: a quantile is right to 19 %, and
-//! recording is one atomic addition.
+//! The buckets are fixed, with four per doubling from 1 microsecond to about a minute. A quantile is accurate to 19 %,
+//! and recording takes only atomic additions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +10,7 @@ const PER_DOUBLING: usize = 4;
 const DOUBLINGS: usize = 26;
 const BUCKETS: usize = PER_DOUBLING * DOUBLINGS;
 
-/// What the log store and the cluster measure.
+/// The latencies that the log store and the cluster measure.
 #[derive(Debug, Default)]
 pub struct Timings {
     /// One flush of the log to stable storage.
@@ -19,7 +19,7 @@ pub struct Timings {
     pub commit: Histogram,
 }
 
-/// Counts durations.
+/// A histogram of durations.
 #[derive(Debug)]
 pub struct Histogram {
     buckets: [AtomicU64; BUCKETS],
@@ -47,12 +47,12 @@ impl Histogram {
         Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed))
     }
 
-    /// The upper bound of each bucket and how many durations fell into it.
+    /// Returns the upper bound and the count of each bucket.
     pub fn counts(&self) -> impl Iterator<Item = (Duration, u64)> + '_ {
         self.buckets.iter().enumerate().map(|(at, count)| (bound(at), count.load(Ordering::Relaxed)))
     }
 
-    /// An upper bound of the `q` quantile (0 to 1); `None` when nothing was recorded.
+    /// Returns an upper bound of the `q` quantile (0 to 1), or `None` if nothing was recorded.
     pub fn quantile(&self, q: f64) -> Option<Duration> {
         let count = self.count();
         let rank = (q.clamp(0.0, 1.0) * count as f64).ceil().max(1.0) as u64;

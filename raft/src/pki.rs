@@ -1,16 +1,16 @@
-//! Certificates of the cluster: who may speak on a link, and for which node.
+//! The cluster's certificates, which authenticate nodes on links.
 //!
 //! ```text
-//!   Authority (made by `init`, replicated) ──issue──> node-<id>.<cluster id>.pontoon ──> one TLS identity a node
-//!                                                          subject_of <── what a peer shows
+//!   CA (created by `init`, replicated) ──issue──> node-<id>.<cluster id>.pontoon ──> one TLS identity per node
+//!                                                        subject_of <── a peer's certificate
 //! ```
 //!
-//! A certificate says: the cluster has given this key to this node id. It does not expire and is not revoked by a
-//! list: the replicated members are the list. A node that was removed, or whose member has another key, is refused
-//! although its signature is good. Hence no clock can cut a healthy node off.
+//! A certificate binds a key to a node id in one cluster. It does not expire, so a wrong clock cannot disconnect a
+//! healthy node. There is no CRL: the replicated member table serves that purpose. A node that was removed, or whose
+//! member entry has another key, is refused despite a valid signature.
 //!
-//! Keys are ECDSA P-256. There is no signing request: a certificate is of use only to who has the private key, and the
-//! handshake asks for that each time.
+//! Keys are ECDSA P-256. There is no certificate signing request, because a certificate is useless without the private
+//! key and every handshake proves possession of it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,15 +29,15 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
 use webpki::EndEntityCert;
 
-use crate::state::{Authority, ClusterId, KeyHash, NodeId};
+use crate::state::{Ca, ClusterId, KeyHash, NodeId};
 
-/// The domain that all our names end with; it exists in certificates only.
+/// The suffix of all node names. It is used only in certificates.
 const DOMAIN: &str = "pontoon";
 
 /// An uncompressed point of P-256: 4, x, y (SEC 1, 2.3.3).
 pub const PUBLIC_KEY_LEN: usize = 65;
 
-/// Whom a certificate is for.
+/// The subject of a node certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subject {
     pub cluster: ClusterId,
@@ -49,16 +49,16 @@ pub struct Subject {
 #[derive(Clone, PartialEq, Eq)]
 pub struct PublicKey([u8; PUBLIC_KEY_LEN]);
 
-/// The private key of a node, made where it is used and never sent.
+/// The private key of a node. It is generated on the node and never sent.
 #[derive(Debug)]
 pub struct NodeKey(KeyPair);
 
-/// What a node shows on its links.
+/// The certificates and key with which a node authenticates on its links.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Credentials {
-    /// Of the cluster; DER.
-    pub authority: Vec<u8>,
-    /// Of this node; DER.
+    /// The cluster CA's certificate, in DER.
+    pub ca_certificate: Vec<u8>,
+    /// This node's certificate, in DER.
     pub certificate: Vec<u8>,
     /// PKCS #8, DER.
     pub key: Secret,
@@ -66,34 +66,29 @@ pub struct Credentials {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
-    #[error("the certificate cannot be read: {0}")]
+    #[error("cannot parse the certificate: {0}")]
     Unreadable(String),
-    #[error("the certificate is for {0}, which is no node of a cluster")]
-    NoNode(String),
-    #[error("the public key is no point of P-256")]
+    #[error("the certificate is for {0}, which is not a cluster node")]
+    NotANode(String),
+    #[error("the public key is not a point on P-256")]
     BadPublicKey,
-    #[error("the key does not work: {0}")]
+    #[error("invalid key: {0}")]
     BadKey(String),
-    #[error("TLS cannot be set up: {0}")]
+    #[error("cannot configure TLS: {0}")]
     Tls(String),
 }
 
-/// Makes the authority of a new cluster.
-pub fn found(cluster: ClusterId) -> Result<Authority, PkiError> {
+/// Creates the CA of a new cluster.
+pub fn create_ca(cluster: ClusterId) -> Result<Ca, PkiError> {
     let key = generate()?;
-    let certificate = authority_params(cluster).self_signed(&key).map_err(bad_key)?;
-    Ok(Authority { certificate: certificate.der().to_vec(), key: Secret::from(key.serialize_der()) })
+    let certificate = ca_params(cluster).self_signed(&key).map_err(bad_key)?;
+    Ok(Ca { certificate: certificate.der().to_vec(), key: Secret::from(key.serialize_der()) })
 }
 
-/// Signs `key` into the cluster as `node`. DER.
-pub fn issue(
-    cluster: ClusterId,
-    authority: &Authority,
-    node: NodeId,
-    key: &PublicKey,
-) -> Result<Vec<u8>, PkiError> {
-    let signer = key_pair(&authority.key)?;
-    let issuer = Issuer::new(authority_params(cluster), signer);
+/// Issues a DER certificate that binds `key` to `node`.
+pub fn issue(cluster: ClusterId, ca: &Ca, node: NodeId, key: &PublicKey) -> Result<Vec<u8>, PkiError> {
+    let signer = key_pair(&ca.key)?;
+    let issuer = Issuer::new(ca_params(cluster), signer);
     let mut params = CertificateParams::new([name(cluster, node)]).map_err(bad_key)?;
     params.distinguished_name = common_name(format!("pontoon node {node}"));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -101,11 +96,11 @@ pub fn issue(
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
-    without_end(&mut params);
+    set_no_expiry(&mut params);
     Ok(params.signed_by(key, &issuer).map_err(bad_key)?.der().to_vec())
 }
 
-/// Whom a peer's certificate is for. Says nothing of who signed it: that is the handshake's part.
+/// Returns the subject of a peer's certificate. Does not verify the signature; the TLS handshake does.
 pub fn subject_of(certificate: &CertificateDer<'_>) -> Result<Subject, PkiError> {
     let parsed =
         EndEntityCert::try_from(certificate).map_err(|error| PkiError::Unreadable(error.to_string()))?;
@@ -114,28 +109,28 @@ pub fn subject_of(certificate: &CertificateDer<'_>) -> Result<Subject, PkiError>
         [only] => parse_name(only),
         _ => None,
     };
-    let (cluster, node) = subject.ok_or_else(|| PkiError::NoNode(names.join(", ")))?;
+    let (cluster, node) = subject.ok_or_else(|| PkiError::NotANode(names.join(", ")))?;
     let key = KeyHash(sha256(&[&parsed.subject_public_key_info()]));
     Ok(Subject { cluster, node, key })
 }
 
-/// The name that the certificate of `node` must have: what a dialling node demands of the other end.
+/// Returns the name that a dialling node requires in the certificate of `node`.
 pub fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
-    ServerName::try_from(name(cluster, node)).expect("digits, letters, dots: a DNS name")
+    ServerName::try_from(name(cluster, node)).expect("a node name is a valid DNS name")
 }
 
-/// SHA-256 of a certificate: what a token pins.
+/// Returns the SHA-256 of a certificate, as pinned by join tokens.
 pub fn fingerprint(certificate: &[u8]) -> [u8; 32] {
     sha256(&[certificate])
 }
 
-/// The one provider of cryptography for TLS.
+/// Returns the cryptography provider for all TLS connections.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 impl Credentials {
-    /// For connections that we accept from members: both sides show a certificate of the cluster.
+    /// Returns the configuration for inbound connections from members, with mutual authentication.
     pub fn server_config(&self, alpn: &[u8]) -> Result<rustls::ServerConfig, PkiError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), provider());
         let verifier = verifier.build().map_err(|error| PkiError::Tls(error.to_string()))?;
@@ -149,9 +144,9 @@ impl Credentials {
         Ok(config)
     }
 
-    /// For connections that we accept from who is no member yet. The chain ends with the authority's certificate, which
-    /// the newcomer compares with what its token pins.
-    pub fn open_server_config(&self, alpn: &[u8]) -> Result<rustls::ServerConfig, PkiError> {
+    /// Returns the configuration for inbound connections from joining nodes. The chain ends with the CA certificate,
+    /// which the joining node compares with the pin in its token.
+    pub fn join_server_config(&self, alpn: &[u8]) -> Result<rustls::ServerConfig, PkiError> {
         let mut config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .map_err(tls)?
@@ -162,7 +157,7 @@ impl Credentials {
         Ok(config)
     }
 
-    /// For connections that we dial; demand `server_name` of the other end.
+    /// Returns the configuration for outbound connections. Use it with `server_name`.
     pub fn client_config(&self, alpn: &[u8]) -> Result<rustls::ClientConfig, PkiError> {
         let mut config = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
@@ -180,12 +175,15 @@ impl Credentials {
 
     fn roots(&self) -> Result<RootCertStore, PkiError> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from(self.authority.clone())).map_err(tls)?;
+        roots.add(CertificateDer::from(self.ca_certificate.clone())).map_err(tls)?;
         Ok(roots)
     }
 
     fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![CertificateDer::from(self.certificate.clone()), CertificateDer::from(self.authority.clone())]
+        vec![
+            CertificateDer::from(self.certificate.clone()),
+            CertificateDer::from(self.ca_certificate.clone()),
+        ]
     }
 
     fn private_key(&self) -> PrivateKeyDer<'static> {
@@ -198,9 +196,9 @@ impl NodeKey {
         generate().map(NodeKey)
     }
 
-    /// PKCS #8, DER.
-    pub fn from_pkcs8(octets: &Secret) -> Result<NodeKey, PkiError> {
-        key_pair(octets).map(NodeKey)
+    /// Parses a DER-encoded PKCS #8 key.
+    pub fn from_pkcs8(bytes: &Secret) -> Result<NodeKey, PkiError> {
+        key_pair(bytes).map(NodeKey)
     }
 
     pub fn to_pkcs8(&self) -> Secret {
@@ -208,16 +206,16 @@ impl NodeKey {
     }
 
     pub fn public(&self) -> PublicKey {
-        let octets = self.0.public_key_raw().try_into().expect("a P-256 key has a point of this length");
-        PublicKey(octets)
+        let bytes = self.0.public_key_raw().try_into().expect("a P-256 key has a point of this length");
+        PublicKey(bytes)
     }
 }
 
 impl PublicKey {
-    /// What a stranger sent.
-    pub fn parse(octets: &[u8]) -> Result<PublicKey, PkiError> {
-        let point = octets.try_into().map_err(|_| PkiError::BadPublicKey)?;
-        ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, octets).map_err(|_| PkiError::BadPublicKey)?;
+    /// Parses and validates a key from an untrusted peer.
+    pub fn parse(bytes: &[u8]) -> Result<PublicKey, PkiError> {
+        let point = bytes.try_into().map_err(|_| PkiError::BadPublicKey)?;
+        ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, bytes).map_err(|_| PkiError::BadPublicKey)?;
         Ok(PublicKey(point))
     }
 
@@ -250,7 +248,7 @@ fn name(cluster: ClusterId, node: NodeId) -> String {
     format!("node-{node}.{cluster}.{DOMAIN}")
 }
 
-/// The reverse of `name`, and of nothing else: there is one way to write each name.
+/// Parses a name produced by `name`. Accepts only the canonical form.
 fn parse_name(text: &str) -> Option<(ClusterId, NodeId)> {
     let (node, cluster) = text.strip_prefix("node-")?.split_once('.')?;
     let digits = cluster.strip_suffix(DOMAIN)?.strip_suffix('.')?;
@@ -259,18 +257,18 @@ fn parse_name(text: &str) -> Option<(ClusterId, NodeId)> {
     (name(cluster, node) == text).then_some((cluster, node))
 }
 
-/// Of the authority's certificate: what it was made with says all that its signatures need.
-fn authority_params(cluster: ClusterId) -> CertificateParams {
+/// Returns the parameters of the CA certificate. They suffice for issuing, so the certificate need not be parsed.
+fn ca_params(cluster: ClusterId) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(format!("pontoon cluster {cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    without_end(&mut params);
+    set_no_expiry(&mut params);
     params
 }
 
-/// RFC 5280, 4.1.2.5: the date for "no well-defined expiration". The beginning is before any clock that is wrong.
-fn without_end(params: &mut CertificateParams) {
+/// Sets the date for "no well-defined expiration" (RFC 5280, 4.1.2.5), and a start that precedes any wrong clock.
+fn set_no_expiry(params: &mut CertificateParams) {
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
 }
@@ -306,10 +304,10 @@ mod tests {
 
     #[test]
     fn a_certificate_names_its_node_its_cluster_and_its_key() {
-        let authority = found(CLUSTER).unwrap();
+        let ca = create_ca(CLUSTER).unwrap();
         let key = NodeKey::generate().unwrap();
         let public = PublicKey::parse(key.public().as_bytes()).unwrap();
-        let certificate = CertificateDer::from(issue(CLUSTER, &authority, NodeId(7), &public).unwrap());
+        let certificate = CertificateDer::from(issue(CLUSTER, &ca, NodeId(7), &public).unwrap());
         let subject = subject_of(&certificate).unwrap();
         assert_eq!(subject, Subject { cluster: CLUSTER, node: NodeId(7), key: key.public().hash() });
         let again = NodeKey::from_pkcs8(&key.to_pkcs8()).unwrap();
@@ -317,13 +315,13 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_itself_is_no_node() {
-        let authority = found(CLUSTER).unwrap();
-        let refused = subject_of(&CertificateDer::from(authority.certificate)).unwrap_err();
-        assert!(matches!(refused, PkiError::NoNode(_) | PkiError::Unreadable(_)), "{refused}");
+    fn ca_certificate_is_not_a_node() {
+        let ca = create_ca(CLUSTER).unwrap();
+        let refused = subject_of(&CertificateDer::from(ca.certificate)).unwrap_err();
+        assert!(matches!(refused, PkiError::NotANode(_) | PkiError::Unreadable(_)), "{refused}");
     }
 
-    /// Runs a handshake in memory; the first error of either side.
+    /// Runs a handshake in memory. Returns the client's subject, or the first error of either side.
     fn handshake(server: &Credentials, client: &Credentials, to: NodeId) -> Result<Subject, rustls::Error> {
         let alpn = b"test/1";
         let server = Arc::new(server.server_config(alpn).unwrap());
@@ -339,38 +337,38 @@ mod tests {
             client.read_tls(&mut &*std::mem::take(&mut wire)).unwrap();
             client.process_new_packets()?;
         }
-        let shown = server.peer_certificates().expect("both sides show one");
-        Ok(subject_of(&shown[0]).unwrap())
+        let chain = server.peer_certificates().expect("the client sends a certificate");
+        Ok(subject_of(&chain[0]).unwrap())
     }
 
-    fn member(authority: &Authority, cluster: ClusterId, node: u64) -> Credentials {
+    fn member(ca: &Ca, cluster: ClusterId, node: u64) -> Credentials {
         let key = NodeKey::generate().unwrap();
-        let certificate = issue(cluster, authority, NodeId(node), &key.public()).unwrap();
-        Credentials { authority: authority.certificate.clone(), certificate, key: key.to_pkcs8() }
+        let certificate = issue(cluster, ca, NodeId(node), &key.public()).unwrap();
+        Credentials { ca_certificate: ca.certificate.clone(), certificate, key: key.to_pkcs8() }
     }
 
     #[test]
-    fn a_handshake_tells_each_side_who_the_other_is() {
-        let authority = found(CLUSTER).unwrap();
-        let (a, b) = (member(&authority, CLUSTER, 1), member(&authority, CLUSTER, 5));
+    fn handshake_authenticates_both_sides() {
+        let ca = create_ca(CLUSTER).unwrap();
+        let (a, b) = (member(&ca, CLUSTER, 1), member(&ca, CLUSTER, 5));
         assert_eq!(handshake(&a, &b, NodeId(1)).unwrap(), b.subject().unwrap());
-        // Another node answers at the address than the one that was dialled.
+        // A node other than the dialled one answers at the address.
         let refused = handshake(&a, &b, NodeId(2)).unwrap_err();
         assert!(refused.to_string().contains("not valid for name"), "{refused}");
     }
 
     #[test]
-    fn a_certificate_of_another_authority_is_worth_nothing() {
-        let (authority, other) = (found(CLUSTER).unwrap(), found(CLUSTER).unwrap());
-        let (ours, theirs) = (member(&authority, CLUSTER, 1), member(&other, CLUSTER, 2));
-        handshake(&theirs, &ours, NodeId(2)).expect_err("we dial, they answer");
-        // Shown to a server that we trust, beside our own authority.
-        let forged = Credentials { authority: authority.certificate.clone(), ..theirs };
-        handshake(&ours, &forged, NodeId(1)).expect_err("they dial, we answer");
+    fn certificate_from_another_ca_is_rejected() {
+        let (ca, other) = (create_ca(CLUSTER).unwrap(), create_ca(CLUSTER).unwrap());
+        let (ours, theirs) = (member(&ca, CLUSTER, 1), member(&other, CLUSTER, 2));
+        handshake(&theirs, &ours, NodeId(2)).expect_err("the server's certificate is foreign");
+        // The client trusts the server's CA but presents a certificate from another.
+        let forged = Credentials { ca_certificate: ca.certificate.clone(), ..theirs };
+        handshake(&ours, &forged, NodeId(1)).expect_err("the client's certificate is foreign");
     }
 
     #[test]
-    fn names_have_one_form() {
+    fn only_canonical_names_parse() {
         let good = name(CLUSTER, NodeId(7));
         assert_eq!(good, "node-7.0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a.pontoon");
         assert_eq!(parse_name(&good), Some((CLUSTER, NodeId(7))));
@@ -388,10 +386,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_point_is_no_key() {
-        let mut octets = NodeKey::generate().unwrap().public().as_bytes().to_vec();
-        octets[40] ^= 1;
-        for bad in [&octets[..], &octets[..64], &[0; PUBLIC_KEY_LEN], &[]] {
+    fn invalid_curve_point_is_rejected() {
+        let mut bytes = NodeKey::generate().unwrap().public().as_bytes().to_vec();
+        bytes[40] ^= 1;
+        for bad in [&bytes[..], &bytes[..64], &[0; PUBLIC_KEY_LEN], &[]] {
             assert_eq!(PublicKey::parse(bad), Err(PkiError::BadPublicKey));
         }
     }

@@ -1,20 +1,20 @@
-//! Raft's times, by profile. Plain data: `config show` prints them.
+//! Raft's timing profiles, as plain data that `config show` prints.
 //!
-//! `election_max` is also the leader's lease. From the crash of a leader to a campaign it takes `election_max +
-//! election_min - heartbeat` to `2 * election_max`, and a tick more. Safety depends on none of this.
+//! `election_max` is also the leader's lease. The time from a leader crash to a campaign is between `election_max +
+//! election_min - heartbeat` and `2 * election_max`, plus one tick. Safety does not depend on these values.
 
 use std::time::Duration;
 
-/// Times of one profile.
+/// A timing profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     pub profile: &'static str,
-    /// How often the leader shows itself.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// A follower waits a random time between these two after the lease of the leader has run out.
+    /// The bounds of the random time that a follower waits after the leader's lease has expired.
     pub election_min: Duration,
     pub election_max: Duration,
-    /// How long a proposal may take before its outcome counts as unknown.
+    /// The time after which the outcome of a proposal counts as unknown.
     pub proposal: Duration,
 }
 
@@ -36,7 +36,7 @@ pub const WAN: Timing = Timing {
     proposal: Duration::from_secs(15),
 };
 
-/// Several nodes on one small and busy machine.
+/// Several nodes on one small, busy machine.
 pub const CI: Timing = Timing {
     profile: "ci",
     heartbeat: Duration::from_millis(50),
@@ -47,23 +47,23 @@ pub const CI: Timing = Timing {
 
 pub const PROFILES: [Timing; 3] = [LAN, WAN, CI];
 
-/// The slowest link on which replication makes progress, in bytes a second (64 kbit/s).
+/// The rate of the slowest link on which replication makes progress, in bytes per second (64 kbit/s).
 const LINK_RATE_MIN: u64 = 8_000;
 
-/// How long `bytes` take on the slowest supported link. An append that times out is sent again from its first byte, so
-/// its deadline must grow with its size.
+/// Returns the time that `bytes` take on the slowest supported link. An append that times out is resent from its first
+/// byte, so its deadline must grow with its size.
 pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_RATE_MIN)
 }
 
 impl Timing {
-    /// How long a member may take to store and apply an entry before it stops counting as a replica.
+    /// Returns the time that a member may take to store and apply an entry before it stops counting as a replica.
     pub fn lag_max(&self) -> Duration {
         self.proposal / 2
     }
 
-    /// How long a leader without a quorum falls silent before it tries again, so that a connected majority can elect
-    /// another one: at least the lease and one more election timeout.
+    /// Returns the time for which a leader without a quorum pauses before it retries, so that a connected majority can
+    /// elect another leader. It is at least the lease plus one election timeout.
     pub fn quorum_loss_probe(&self) -> Duration {
         2 * self.election_max
     }
@@ -78,7 +78,11 @@ mod tests {
         for timing in PROFILES {
             assert!(timing.election_min >= 3 * timing.heartbeat, "{}", timing.profile);
             assert!(timing.election_max > timing.election_min, "{}", timing.profile);
-            assert!(timing.lag_max() > 4 * timing.election_max, "{}: an election is no lag", timing.profile);
+            assert!(
+                timing.lag_max() > 4 * timing.election_max,
+                "{}: an election must not count as lag",
+                timing.profile
+            );
             assert!(timing.proposal > 4 * timing.election_max, "{}", timing.profile);
         }
     }

@@ -8,23 +8,23 @@ use crate::store::{LogId, Peer};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Committed, applied, and refused there. Final.
+    /// The command was committed, but the state machine refused it. This is final.
     #[error("refused: {0}")]
     Refused(Refusal),
-    /// Not proposed: this node does not lead, or has lost touch with the majority. The leader, when it is known.
+    /// Not proposed: this node is not the leader, or has lost its quorum. Contains the leader, if known.
     #[error("{}", not_leader(.0))]
     NotLeader(Option<(NodeId, Peer)>),
-    /// It may be committed later, or never. Not to be taken for a failure.
+    /// The command may or may not be committed later. This must not be treated as a failure.
     #[error("the outcome is not known yet")]
     Unknown,
-    /// This node has stopped for good; see `Cluster::fatal`. The outcome is unknown.
+    /// This node has stopped permanently; see `Cluster::fatal`. The outcome is unknown.
     #[error("this node has stopped: {0}")]
     Fatal(String),
 }
 
 fn not_leader(leader: &Option<(NodeId, Peer)>) -> String {
     match leader {
-        Some((node, peer)) => format!("not proposed: node {node} ({peer}) leads"),
+        Some((node, peer)) => format!("not proposed: the leader is node {node} ({peer})"),
         None => "not proposed: no leader is known".into(),
     }
 }
@@ -35,17 +35,17 @@ pub enum Role {
     Follower,
     Candidate,
     Leader,
-    /// Being stopped.
+    /// Shutting down.
     Shutdown,
 }
 
-/// Where this node is in the log and among the members.
+/// This node's role, log position and view of the membership.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RaftStatus {
     pub node: NodeId,
     pub role: Role,
     pub term: u64,
-    /// As far as this node knows. Not a fence: an isolated leader goes on calling itself one.
+    /// The leader according to this node. Not usable for fencing: an isolated leader still reports itself.
     pub leader: Option<NodeId>,
     pub last_log: Option<u64>,
     pub committed: Option<u64>,
@@ -56,18 +56,18 @@ pub struct RaftStatus {
     pub purged: Option<u64>,
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// The voters by set: two while they are being changed, and then a majority of each is needed.
+    /// The sets of voters. A joint configuration has two and needs a majority of each.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
-    /// The entry that names them, committed or not.
+    /// The entry that defines the voters, committed or not.
     pub voters_at: VotersAt,
-    /// For a leader: how long ago a majority confirmed it.
+    /// On the leader, the time since a majority last acknowledged it.
     pub quorum_acked: Option<Duration>,
 }
 
-/// What Raft's own membership is now.
+/// Raft's own membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ballots {
-    /// One set; two while a change is under way.
+pub struct RaftMembership {
+    /// One set, or two in a joint configuration.
     pub voters: Vec<BTreeSet<NodeId>>,
     /// All members, voters included.
     pub nodes: BTreeMap<NodeId, Peer>,
@@ -75,25 +75,25 @@ pub struct Ballots {
 
 /// One change of Raft's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipChange {
     AddLearner(NodeId, Peer),
-    /// `retain`: who votes no more stays a learner.
+    /// With `retain`, demoted voters remain learners.
     SetVoters {
         voters: BTreeSet<NodeId>,
         retain: bool,
     },
     Remove(BTreeSet<NodeId>),
-    /// Another address or name.
+    /// Updates addresses or names.
     SetNodes(BTreeMap<NodeId, Peer>),
 }
 
-/// What a node knows of the entries that it has acknowledged.
+/// Whether a node's log still contains the entries that the node has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// Its log has all that it acknowledged in `era`.
+    /// The log contains everything that the node acknowledged in `era`.
     Intact { era: u64 },
-    /// Its log ends before `mark`, which it may have acknowledged in `era`.
+    /// The log ends before `mark`, which the node may have acknowledged in `era`.
     Behind { era: u64, mark: LogId },
-    /// Its log may be a restored copy.
+    /// The log may be a restored copy.
     Unverified,
 }

@@ -1,4 +1,4 @@
-//! A cluster of one member, from its founding over a restart, a snapshot and a purge.
+//! Tests of a single-member cluster: creation, restart, snapshot and purge.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -7,19 +7,19 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use common::{found, reopen, rotate, runtime, secret};
+use common::{init_cluster, reopen, rotate, runtime, secret};
 use ipsec::record::{self, Change, Guard, Sealed};
 use ipsec::types::{Epoch, Incarnation, Millis, Revision, Segment, Spi};
 use raft::state::{Effect, Refusal};
 use raft::{Applied, ProposeError, Role};
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn a_founder_leads_its_cluster_of_one() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         let state = cluster.state();
         assert_eq!(state.cluster().unwrap().name, "c1");
         assert_eq!(state.members().get(cluster.node()).unwrap().name, "n1");
@@ -40,12 +40,12 @@ fn a_founder_leads_its_cluster_of_one() {
     });
 }
 
-/// What an answer says is in the published state when the answer comes.
+/// The effect of a proposal is in the published state when the proposal returns.
 #[test]
-fn an_answer_comes_after_its_effect_is_published() {
+fn proposal_returns_after_effect_is_published() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         for version in 0..200 {
             let committed = cluster.propose(rotate(version, secret(version))).await.unwrap();
             assert!(cluster.state().applied() >= committed.index);
@@ -55,12 +55,12 @@ fn an_answer_comes_after_its_effect_is_published() {
     });
 }
 
-/// I3: a reply is opened by the commit of its change, and by nothing else.
+/// I3: a reply is opened only by the commit of its change.
 #[test]
-fn no_reply_is_opened_for_what_does_not_count() {
+fn refused_change_does_not_open_reply() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         let guard = Guard { segment: Segment(0), epoch: Epoch(1), incarnation: Incarnation(1) };
         let change = Change { guard, spi: Spi(1), revision: Revision(0), at: Millis(1), steps: Vec::new() };
         let refused = cluster.commit(change, Sealed::new("the reply")).await.unwrap_err();
@@ -73,9 +73,9 @@ fn no_reply_is_opened_for_what_does_not_count() {
 fn ten_thousand_proposals_survive_a_snapshot_a_purge_and_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (digest, applied, version) = runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         let mut version = 0;
-        // In waves of 100: of each wave the first counts, the others come too late and are refused.
+        // In each wave of 100 proposals, the first succeeds and the others are refused as stale.
         for wave in 0..100 {
             let proposals = (0..100).map(|number| cluster.propose(rotate(wave, secret(100 * wave + number))));
             let outcomes = futures_util::future::join_all(proposals).await;
@@ -95,7 +95,7 @@ fn ten_thousand_proposals_survive_a_snapshot_a_purge_and_a_restart() {
     assert_eq!(version, 100);
     runtime().block_on(async {
         let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(WITHIN).await.unwrap();
+        cluster.recovered(TIMEOUT).await.unwrap();
         let state = cluster.state();
         assert_eq!((state.digest(), state.applied()), (digest, applied));
         cluster.propose(rotate(version, secret(version))).await.unwrap();
@@ -103,14 +103,14 @@ fn ten_thousand_proposals_survive_a_snapshot_a_purge_and_a_restart() {
     });
 }
 
-/// Once the old keys are destroyed, nobody can read what they have sealed, and the node does not need to.
+/// Once the old keys are destroyed, the data sealed with them is unreadable, and the node no longer needs it.
 //= test I12
 #[test]
-fn a_node_goes_on_without_its_old_storage_keys() {
+fn node_runs_after_old_storage_keys_are_destroyed() {
     let dir = tempfile::tempdir().unwrap();
     let keys = || fs::read_to_string(dir.path().join("storage.key")).unwrap();
     let (digest, first) = runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         let first = keys();
         cluster.propose(rotate(0, secret(1))).await.unwrap();
         let second = cluster.begin_generation().await.unwrap();
@@ -124,9 +124,9 @@ fn a_node_goes_on_without_its_old_storage_keys() {
     });
     assert!(!keys().contains(&first));
     runtime().block_on(async {
-        // Stopped between begin and end.
+        // The node was stopped in the middle of a rotation.
         let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(WITHIN).await.unwrap();
+        cluster.recovered(TIMEOUT).await.unwrap();
         assert_eq!(cluster.state().digest(), digest);
         let next = cluster.begin_generation().await.unwrap();
         assert_eq!(keys().lines().count(), 3);
@@ -137,7 +137,7 @@ fn a_node_goes_on_without_its_old_storage_keys() {
     });
     runtime().block_on(async {
         let cluster = reopen(dir.path()).await.unwrap();
-        cluster.recovered(WITHIN).await.unwrap();
+        cluster.recovered(TIMEOUT).await.unwrap();
         assert!(cluster.state().cookies().secret(3).is_some());
         cluster.shutdown().await;
     });
@@ -147,7 +147,7 @@ fn a_node_goes_on_without_its_old_storage_keys() {
 fn two_processes_never_open_one_directory() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         let error = reopen(dir.path()).await.unwrap_err();
         assert!(error.to_string().contains("in use by process"), "{error}");
         cluster.shutdown().await;
@@ -156,10 +156,10 @@ fn two_processes_never_open_one_directory() {
 
 //= test I12
 #[test]
-fn no_secret_of_a_proposal_is_in_any_file_but_sealed() {
+fn no_file_contains_cleartext_secret() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         for version in 0..60 {
             cluster.propose(rotate(version, secret(version))).await.unwrap();
             if version == 30 {
@@ -170,24 +170,23 @@ fn no_secret_of_a_proposal_is_in_any_file_but_sealed() {
         cluster.shutdown().await;
     });
     let mut seen = 0;
-    walk(dir.path(), &mut |path, octets| {
+    walk(dir.path(), &mut |path, bytes| {
         seen += 1;
         for version in 0..60 {
-            // Any eight octets in a row are chance enough to be told from chance.
+            // A match of eight consecutive bytes is too unlikely to be chance.
             let secret = secret(version);
-            let found = octets.windows(8).any(|window| secret.windows(8).any(|part| part == window));
+            let found = bytes.windows(8).any(|window| secret.windows(8).any(|part| part == window));
             assert!(!found, "secret {version} is in {}", path.display());
         }
     });
     assert!(seen >= 5, "only {seen} files were searched");
-    // The search finds what is there: the key file holds its key in hex.
+    // Check that the search works: the key file holds its key in hex.
     let key = fs::read(dir.path().join("storage.key")).unwrap();
     let digits = key.strip_suffix(b"\n").unwrap().rsplit(|&octet| octet == b' ').next().unwrap().to_vec();
     let mut holders = Vec::new();
-    walk(dir.path(), &mut |path, octets| {
+    walk(dir.path(), &mut |path, bytes| {
         let raw: Vec<u8> = (0..32).map(|at| hex(&digits[2 * at..2 * at + 2])).collect();
-        if octets.windows(64).any(|window| window == digits) || octets.windows(32).any(|window| window == raw)
-        {
+        if bytes.windows(64).any(|window| window == digits) || bytes.windows(32).any(|window| window == raw) {
             holders.push(path.file_name().unwrap().to_owned());
         }
     });

@@ -1,13 +1,13 @@
-//! A loss of power at every point of a short life of the write-ahead log.
+//! Simulates a power loss at every point of a short write-ahead log trace.
 //!
 //! ```text
 //!   trace     votes, appends, truncations, purges, full segments, a snapshot that is ahead of the log
-//!   moments   before each write, sync, removal, … that the log does
-//!   outcomes  of what was not synced then: done, lost, or torn at every kind of place (`common::power`)
+//!   moments   before each write, sync, removal, … by the log
+//!   outcomes  for the unsynced operations: done, lost, or torn at every kind of offset (`common::power`)
 //! ```
 //!
-//! From each of them the log must open, as what the first n operations made of it, all the acknowledged ones among them:
-//! nothing is lost, nothing appears, no vote goes back. Then it takes another entry and keeps it.
+//! In each case, the log must open with the result of the first n operations, including all acknowledged ones: nothing
+//! is lost, nothing spurious appears, and the vote never regresses. It must then accept and retain another entry.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -16,50 +16,50 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
-use common::model::{Found, Model, Operation, bind, entry, identity};
-use common::power::{Fate, Inode, Node, Op, Power, ROOT};
+use common::model::{LogContents, Model, Operation, bind, entry, identity};
+use common::power::{Inode, MemoryDisk, Node, Op, OpOutcome, ROOT};
 use raft::metrics::Timings;
 use raft::store::disk::{Disk, DiskFile};
 use raft::store::identity::{DataDir, Phase};
 use raft::store::{DiskLog, Engine, LogId, LogStore, StoreError, Vote};
 
-/// How far the trace has come.
+/// The progress through the trace.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
-    begun: usize,
+    started: usize,
     acknowledged: usize,
 }
 
-/// The disk before something was done to it.
+/// The state of the disk before an operation.
 struct Moment {
-    power: Power,
+    power: MemoryDisk,
     progress: Progress,
-    /// What was about to be done.
+    /// A description of the next operation.
     next: String,
 }
 
 #[derive(Debug)]
-struct Simulated {
+struct SimulatedDisk {
     dir: PathBuf,
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Mutex<DiskState>>,
 }
 
-struct Shared {
-    power: Power,
+struct DiskState {
+    power: MemoryDisk,
     progress: Progress,
     moments: Option<Vec<Moment>>,
     /// The next sync fails.
     failing: bool,
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for DiskState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("progress", &self.progress).finish_non_exhaustive()
+        f.debug_struct("DiskState").field("progress", &self.progress).finish_non_exhaustive()
     }
 }
 
-impl Shared {
-    fn note(&mut self, next: impl FnOnce() -> String) {
+impl DiskState {
+    fn record_moment(&mut self, next: impl FnOnce() -> String) {
         let (power, progress) = (&self.power, self.progress);
         if let Some(moments) = &mut self.moments {
             moments.push(Moment { power: power.clone(), progress, next: next() });
@@ -67,7 +67,7 @@ impl Shared {
     }
 
     fn sync(&mut self, inode: Inode) -> io::Result<()> {
-        self.note(|| format!("sync {inode}"));
+        self.record_moment(|| format!("sync {inode}"));
         if std::mem::take(&mut self.failing) {
             self.power.fail_sync(inode);
             return Err(io::Error::from_raw_os_error(5));
@@ -77,29 +77,29 @@ impl Shared {
     }
 }
 
-impl Simulated {
-    fn new(dir: &Path, power: Power, recorded: bool) -> Arc<Simulated> {
+impl SimulatedDisk {
+    fn new(dir: &Path, power: MemoryDisk, recorded: bool) -> Arc<SimulatedDisk> {
         let moments = recorded.then(Vec::new);
-        let shared = Shared { power, progress: Progress::default(), moments, failing: false };
-        Arc::new(Simulated { dir: dir.to_owned(), shared: Arc::new(Mutex::new(shared)) })
+        let shared = DiskState { power, progress: Progress::default(), moments, failing: false };
+        Arc::new(SimulatedDisk { dir: dir.to_owned(), shared: Arc::new(Mutex::new(shared)) })
     }
 
-    fn shared(&self) -> MutexGuard<'_, Shared> {
+    fn shared(&self) -> MutexGuard<'_, DiskState> {
         self.shared.lock().unwrap()
     }
 
-    fn power(&self) -> Power {
+    fn power(&self) -> MemoryDisk {
         self.shared().power.clone()
     }
 
-    /// What is left when all that was not synced is lost.
-    fn safe(&self) -> Power {
+    /// Returns the disk with all unsynced data lost.
+    fn safe(&self) -> MemoryDisk {
         let power = self.power();
-        power.cut(&vec![Fate::Lost; power.pending().len()])
+        power.cut(&vec![OpOutcome::Lost; power.pending().len()])
     }
 
-    fn find(&self, power: &Power, path: &Path) -> io::Result<Inode> {
-        let below = path.strip_prefix(&self.dir).expect("inside of data_dir");
+    fn find(&self, power: &MemoryDisk, path: &Path) -> io::Result<Inode> {
+        let below = path.strip_prefix(&self.dir).expect("the path is inside data_dir");
         below.components().try_fold(ROOT, |folder, part| {
             let Component::Normal(name) = part else { panic!("{path:?}") };
             let names = power.names(folder).ok_or(io::ErrorKind::NotADirectory)?;
@@ -107,18 +107,18 @@ impl Simulated {
         })
     }
 
-    fn split<'a>(&self, power: &Power, path: &'a Path) -> io::Result<(Inode, &'a str)> {
+    fn split<'a>(&self, power: &MemoryDisk, path: &'a Path) -> io::Result<(Inode, &'a str)> {
         let name = path.file_name().unwrap().to_str().unwrap();
         Ok((self.find(power, path.parent().unwrap())?, name))
     }
 }
 
-impl Disk for Simulated {
+impl Disk for SimulatedDisk {
     fn open(&self, path: &Path, create: bool) -> io::Result<Box<dyn DiskFile>> {
         let mut shared = self.shared();
         let found = match self.find(&shared.power, path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && create => {
-                shared.note(|| format!("make {}", path.display()));
+                shared.record_moment(|| format!("create {}", path.display()));
                 let (folder, name) = self.split(&shared.power, path)?;
                 shared.power.make(folder, name, Node::File(Vec::new()))
             }
@@ -136,8 +136,8 @@ impl Disk for Simulated {
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut shared = self.shared();
         let (folder, name) = self.split(&shared.power, path)?;
-        shared.note(|| format!("remove {}", path.display()));
-        shared.power.carry_out(Op::Unname { folder, name: name.to_owned() });
+        shared.record_moment(|| format!("remove {}", path.display()));
+        shared.power.execute(Op::Unlink { folder, name: name.to_owned() });
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Disk for Simulated {
         shared.sync(folder)
     }
 
-    /// So that a short life fills some.
+    /// Small, so that a short trace fills several segments.
     fn file_len(&self) -> u64 {
         3 * 1024
     }
@@ -155,34 +155,34 @@ impl Disk for Simulated {
 
 #[derive(Debug)]
 struct SimulatedFile {
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Mutex<DiskState>>,
     inode: Inode,
 }
 
 impl DiskFile for SimulatedFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.shared.lock().unwrap().power.octets(self.inode).unwrap().len() as u64)
+        Ok(self.shared.lock().unwrap().power.contents(self.inode).unwrap().len() as u64)
     }
 
-    fn read_at(&self, octets: &mut [u8], at: u64) -> io::Result<()> {
+    fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
         let shared = self.shared.lock().unwrap();
-        let content = shared.power.octets(self.inode).unwrap();
-        let wanted = content.get(at as usize..at as usize + octets.len());
-        octets.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
+        let content = shared.power.contents(self.inode).unwrap();
+        let wanted = content.get(at as usize..at as usize + bytes.len());
+        bytes.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
-    fn write_at(&self, octets: &[u8], at: u64) -> io::Result<()> {
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let mut shared = self.shared.lock().unwrap();
-        shared.note(|| format!("write {} octets at {at} of {}", octets.len(), self.inode));
-        shared.power.carry_out(Op::Write { file: self.inode, at: at as usize, octets: octets.to_vec() });
+        shared.record_moment(|| format!("write {} bytes at {at} of {}", bytes.len(), self.inode));
+        shared.power.execute(Op::Write { file: self.inode, at: at as usize, bytes: bytes.to_vec() });
         Ok(())
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {
         let mut shared = self.shared.lock().unwrap();
-        shared.note(|| format!("cut {} to {size}", self.inode));
-        shared.power.carry_out(Op::SetSize { file: self.inode, size: size as usize });
+        shared.record_moment(|| format!("truncate {} to {size}", self.inode));
+        shared.power.execute(Op::SetSize { file: self.inode, size: size as usize });
         Ok(())
     }
 
@@ -191,9 +191,9 @@ impl DiskFile for SimulatedFile {
     }
 }
 
-/// A directory of a member, of which the log and the witness are on simulated disks.
+/// A member's directory, whose log and high-water mark are on simulated disks.
 struct Member {
-    held: DataDir,
+    data_dir: DataDir,
     _dir: tempfile::TempDir,
 }
 
@@ -201,19 +201,26 @@ impl Member {
     fn new() -> Member {
         let dir = tempfile::tempdir().unwrap();
         bind(dir.path(), Phase::Founding);
-        Member { held: DataDir::take(dir.path(), None).unwrap(), _dir: dir }
+        Member { data_dir: DataDir::acquire(dir.path(), None).unwrap(), _dir: dir }
     }
 
-    fn open(&self, disk: Arc<Simulated>, phase: Phase) -> Result<DiskLog, StoreError> {
-        let vault = Arc::new(self.held.vault()?);
-        DiskLog::open_on(disk, &self.held, &identity(phase), vault, Arc::new(Timings::default()), Engine::Wal)
+    fn open(&self, disk: Arc<SimulatedDisk>, phase: Phase) -> Result<DiskLog, StoreError> {
+        let keyring = Arc::new(self.data_dir.keyring()?);
+        DiskLog::open_on(
+            disk,
+            &self.data_dir,
+            &identity(phase),
+            keyring,
+            Arc::new(Timings::default()),
+            Engine::Wal,
+        )
     }
 
-    /// A disk with a log that has been begun.
-    fn begun(&self) -> Power {
-        let mut power = Power::new();
+    /// Returns a disk with a newly created log.
+    fn new_disk(&self) -> MemoryDisk {
+        let mut power = MemoryDisk::new();
         power.make(ROOT, "log", Node::Folder(Default::default()));
-        let disk = Simulated::new(self.held.path(), power, false);
+        let disk = SimulatedDisk::new(self.data_dir.path(), power, false);
         drop(self.open(disk.clone(), Phase::Founding).unwrap());
         disk.power()
     }
@@ -223,7 +230,7 @@ fn id(term: u64, index: u64) -> LogId {
     LogId { term, node: 1, index }
 }
 
-fn carry_out(log: &DiskLog, operation: &Operation) -> Result<(), StoreError> {
+fn execute(log: &DiskLog, operation: &Operation) -> Result<(), StoreError> {
     let (done, outcome) = mpsc::channel();
     let done = Box::new(move |result| done.send(result).unwrap());
     match operation {
@@ -269,12 +276,12 @@ fn trace() -> Vec<Operation> {
 #[test]
 fn a_loss_of_power_at_any_point_loses_nothing_acknowledged() {
     let member = Member::new();
-    let disk = Simulated::new(member.held.path(), member.begun(), true);
+    let disk = SimulatedDisk::new(member.data_dir.path(), member.new_disk(), true);
     let trace = trace();
     let log = member.open(disk.clone(), Phase::Member).unwrap();
     for (at, operation) in trace.iter().enumerate() {
-        disk.shared().progress.begun = at + 1;
-        carry_out(&log, operation).unwrap();
+        disk.shared().progress.started = at + 1;
+        execute(&log, operation).unwrap();
         disk.shared().progress.acknowledged = at + 1;
         if let Operation::Append(entries) = operation
             && at % 2 == 0
@@ -286,59 +293,64 @@ fn a_loss_of_power_at_any_point_loses_nothing_acknowledged() {
     let moments = disk.shared().moments.take().unwrap();
     let mut restarts = 0;
     for (at, Moment { power, progress, next }) in moments.iter().enumerate() {
-        for fates in power.outcomes() {
+        for outcomes in power.outcomes() {
             restarts += 1;
-            let told =
-                || format!("moment {at}, before `{next}`, {progress:?}: {:?} {fates:?}", power.pending());
-            restart(&member, power.cut(&fates), &trace, *progress)
-                .unwrap_or_else(|why| panic!("{why}\n{}", told()));
+            let describe =
+                || format!("moment {at}, before `{next}`, {progress:?}: {:?} {outcomes:?}", power.pending());
+            restart(&member, power.cut(&outcomes), &trace, *progress)
+                .unwrap_or_else(|why| panic!("{why}\n{}", describe()));
         }
     }
     println!("{restarts} restarts after a loss of power at {} moments", moments.len());
-    assert!(moments.len() > 80 && restarts > 5_000, "the log did next to nothing");
+    assert!(moments.len() > 80 && restarts > 5_000, "the trace produced too few crash points");
 }
 
-/// Opens the log on what a loss of power has left, and goes on with it. The error says what is wrong.
-fn restart(member: &Member, power: Power, trace: &[Operation], progress: Progress) -> Result<(), String> {
-    let disk = Simulated::new(member.held.path(), power, false);
+/// Opens the log after a power loss, checks it, and appends to it. The error describes the failure.
+fn restart(
+    member: &Member,
+    power: MemoryDisk,
+    trace: &[Operation],
+    progress: Progress,
+) -> Result<(), String> {
+    let disk = SimulatedDisk::new(member.data_dir.path(), power, false);
     let log =
-        member.open(disk.clone(), Phase::Member).map_err(|error| format!("it does not open: {error}"))?;
-    let found = Found::of(&log);
+        member.open(disk.clone(), Phase::Member).map_err(|error| format!("cannot open the log: {error}"))?;
+    let found = LogContents::read(&log);
     let mut model = Model::default();
-    if model.advance(&trace[..progress.begun], progress.acknowledged, &found).is_none() {
-        return Err(format!("it is no log that may be there: {:?}", found.bounds));
+    if model.advance(&trace[..progress.started], progress.acknowledged, &found).is_none() {
+        return Err(format!("the log matches no prefix of the trace: {:?}", found.bounds));
     }
     let next = found.bounds.last.map_or(0, |last| last.index + 1);
     let more = Operation::Append(vec![(id(9, next), 100)]);
-    carry_out(&log, &more).map_err(|error| error.to_string())?;
+    execute(&log, &more).map_err(|error| error.to_string())?;
     model.apply(&more);
     drop(log);
-    let disk = Simulated::new(member.held.path(), disk.safe(), false);
-    let log = member.open(disk, Phase::Member).map_err(|error| format!("the second time: {error}"))?;
-    let found = Found::of(&log);
-    model.advance(&[], 0, &found).map(drop).ok_or_else(|| format!("the second time: {:?}", found.bounds))
+    let disk = SimulatedDisk::new(member.data_dir.path(), disk.safe(), false);
+    let log = member.open(disk, Phase::Member).map_err(|error| format!("second open: {error}"))?;
+    let found = LogContents::read(&log);
+    model.advance(&[], 0, &found).map(drop).ok_or_else(|| format!("second open: {:?}", found.bounds))
 }
 
-/// Linux calls a page clean that it failed to write, and goes on to show it. What a start finds there must be written
-/// again before it counts.
+/// Linux marks a page clean after a failed write but still serves its contents. Data found there at startup must be
+/// rewritten before it is trusted.
 #[test]
-fn what_a_failed_sync_left_in_memory_is_written_again() {
+fn data_from_failed_sync_is_rewritten() {
     let member = Member::new();
     for (failing, last) in trace().iter().enumerate() {
-        let disk = Simulated::new(member.held.path(), member.begun(), false);
+        let disk = SimulatedDisk::new(member.data_dir.path(), member.new_disk(), false);
         let log = member.open(disk.clone(), Phase::Member).unwrap();
-        trace()[..failing].iter().for_each(|operation| carry_out(&log, operation).unwrap());
+        trace()[..failing].iter().for_each(|operation| execute(&log, operation).unwrap());
         disk.shared().failing = true;
-        carry_out(&log, last).expect_err("its sync fails");
-        // Nothing works from then on.
-        let after = carry_out(&log, &Operation::Vote(Vote { term: 99, node: 1, committed: false }));
+        execute(&log, last).expect_err("its sync fails");
+        // All later operations fail.
+        let after = execute(&log, &Operation::Vote(Vote { term: 99, node: 1, committed: false }));
         assert!(matches!(after, Err(StoreError::Stopped(_))), "{after:?}");
-        log.read(0..u64::MAX).expect_err("nor can it be read");
+        log.read(0..u64::MAX).expect_err("reads fail too");
         drop(log);
 
-        let disk = Simulated::new(member.held.path(), disk.power(), false);
+        let disk = SimulatedDisk::new(member.data_dir.path(), disk.power(), false);
         let log = member.open(disk.clone(), Phase::Member).unwrap();
-        let found = Found::of(&log);
+        let found = LogContents::read(&log);
         let mut model = Model::default();
         assert!(
             model.advance(&trace()[..=failing], failing, &found).is_some(),
@@ -346,8 +358,10 @@ fn what_a_failed_sync_left_in_memory_is_written_again() {
             found.bounds
         );
         drop(log);
-        let log = member.open(Simulated::new(member.held.path(), disk.safe(), false), Phase::Member).unwrap();
-        let again = Found::of(&log);
+        let log = member
+            .open(SimulatedDisk::new(member.data_dir.path(), disk.safe(), false), Phase::Member)
+            .unwrap();
+        let again = LogContents::read(&log);
         assert!(
             model.advance(&[], 0, &again).is_some(),
             "{failing}: {:?}, then {:?}",

@@ -1,7 +1,7 @@
-//! A full disk: a clear error, an end of the node, nothing acknowledged lost, and a start as if nothing had been once
-//! there is room again.
+//! Tests a full disk: the node exits with a clear error, loses nothing that it acknowledged, and starts normally once
+//! there is space again.
 //!
-//! The child is this test binary, once under a limit on the size of files, once on a small tmpfs of its own.
+//! The child is this test binary, run either under a file size limit or on a small private tmpfs.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -9,24 +9,24 @@ mod common;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use common::commits::{check, ended_well, obey, order};
-use common::{alone, found_in, runtime};
+use common::commits::{assert_clean_exit, check, configure_child, run_if_child};
+use common::{init_cluster_with, runtime, serial};
 use raft::store::Engine;
 
 #[test]
 fn a_limit_on_files_ends_the_node_and_loses_nothing() {
-    obey();
+    run_if_child();
     [Engine::Wal, Engine::Sled].into_iter().for_each(limit_files);
 }
 
 fn limit_files(engine: Engine) {
-    let _alone = alone();
+    let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
-    runtime().block_on(async { found_in(dir.path(), engine).await.shutdown().await });
-    // In blocks of 1,024 octets; the signal that comes with it is ignored, so that the write fails instead.
+    runtime().block_on(async { init_cluster_with(dir.path(), engine).await.shutdown().await });
+    // The limit is in blocks of 1,024 bytes. SIGXFSZ is ignored, so that the write fails instead.
     let output =
         run("trap '' XFSZ; ulimit -f 3000; \"$0\" \"$@\"; exec \"$0\" \"$@\"", dir.path(), engine, &[]);
-    let acknowledged = ended_well(&output, "File too large");
+    let acknowledged = assert_clean_exit(&output, "File too large");
     check(dir.path(), acknowledged);
 }
 
@@ -36,7 +36,7 @@ fn a_full_disk_ends_the_node_and_loses_nothing() {
 }
 
 fn fill_disk(engine: Engine) {
-    let _alone = alone();
+    let _alone = serial();
     let dir = tempfile::tempdir().unwrap();
     let (mount, small, kept) = (dir.path().join("m"), dir.path().join("m/d"), dir.path().join("kept"));
     std::fs::create_dir(&mount).unwrap();
@@ -51,7 +51,7 @@ fn fill_disk(engine: Engine) {
         );
         return;
     }
-    // The tmpfs vanishes with its namespace: what is on it is copied out at the end.
+    // The tmpfs disappears with its namespace, so its contents are copied out at the end.
     let script = format!(
         "mount -t tmpfs -o size=4m none '{}' || exit 2; \"$0\" \"$@\"; \"$0\" \"$@\"; status=$?; cp -a '{}' '{}'; exit $status",
         mount.display(),
@@ -59,16 +59,16 @@ fn fill_disk(engine: Engine) {
         kept.display()
     );
     let output = run(&script, &small, engine, &namespace);
-    let acknowledged = ended_well(&output, "No space left on device");
+    let acknowledged = assert_clean_exit(&output, "No space left on device");
     check(&kept, acknowledged);
 }
 
-/// Runs the child by a shell script, twice: the second time it starts with the disk full already.
+/// Runs the child twice through a shell script. The second run starts with the disk already full.
 fn run(script: &str, dir: &Path, engine: Engine, wrapper: &[&str]) -> Output {
     let mut words: Vec<&str> = wrapper.to_vec();
     words.extend(["sh", "-c", script]);
     let mut command = Command::new(words[0]);
     command.args(&words[1..]).arg(std::env::current_exe().unwrap());
     let test = "a_limit_on_files_ends_the_node_and_loses_nothing";
-    order(&mut command, test, dir, engine).output().unwrap()
+    configure_child(&mut command, test, dir, engine).output().unwrap()
 }

@@ -1,36 +1,43 @@
-//! Two cluster versions: what the next one brings is refused before it is in force, and stops a program that is too old.
+//! Tests two cluster versions: a command of the next version is refused until that version is active, and a binary that
+//! is too old stops.
 //!
-//! `PONTOON_NEXT_VERSION=1 cargo test -p raft --features next-version --test upgrade` runs the same as the next version.
+//! `PONTOON_NEXT_VERSION=1 cargo test -p raft --features next-version --test upgrade` runs these tests as the next
+//! version.
 #![allow(clippy::unwrap_used)]
 
 mod common;
 
-use common::{found, me, options, reopen, rotate, runtime, secret};
-use raft::state::{Command, NewMember, State, speaks};
+use common::{init_cluster, me, options, reopen, rotate, runtime, secret};
+use raft::state::{Command, NewMember, State, supported_version};
 use raft::store::StoreError;
 use raft::{Cluster, Fatal, OpenError, Opened, ProposeError};
 
-/// As the next version writes it.
+/// A command as encoded by the next version.
 const SWEEP_TOKENS: &[u8] = include_bytes!("golden/command-sweep-tokens.v2.bin");
 
 fn is_too_old(error: &StoreError) -> bool {
-    let why =
-        format!("the cluster is at version {}, and this program speaks up to {}", speaks() + 1, speaks());
-    matches!(error, StoreError::Outgrown { .. }) && error.to_string().contains(&why)
+    let why = format!(
+        "the cluster is at version {}, but this program supports only up to {}",
+        supported_version() + 1,
+        supported_version()
+    );
+    matches!(error, StoreError::SoftwareTooOld { .. }) && error.to_string().contains(&why)
 }
 
-/// A member that runs a newer program raised the version; then the older one was started again on its data.
+/// A member with a newer binary raised the version, and the older binary was then restarted on its data.
 #[test]
-fn a_program_that_is_too_old_stops_and_leaves_all_as_it_is() {
+fn too_old_binary_stops_and_leaves_data_intact() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let Opened::Vacant(vacant) = Cluster::open(options(dir.path())).await.unwrap() else { panic!() };
-        let newer = NewMember { speaks: speaks() + 1, ..me("n1") };
-        let cluster = vacant.init("c1", newer, ipsec::types::Millis(1)).await.unwrap();
+        let Opened::Uninitialized(uninitialized) = Cluster::open(options(dir.path())).await.unwrap() else {
+            panic!()
+        };
+        let newer = NewMember { max_version: supported_version() + 1, ..me("n1") };
+        let cluster = uninitialized.init("c1", newer, ipsec::types::Millis(1)).await.unwrap();
         cluster.propose(rotate(0, secret(1))).await.unwrap();
-        let stopped = cluster.propose(Command::SetClusterVersion(speaks() + 1)).await;
+        let stopped = cluster.propose(Command::SetClusterVersion(supported_version() + 1)).await;
         assert!(matches!(stopped, Err(ProposeError::Fatal(_))), "{stopped:?}");
-        let Fatal::Store(why) = cluster.fatal().await else { panic!("not the reason that it knows") };
+        let Fatal::Store(why) = cluster.fatal().await else { panic!("expected a store error") };
         assert!(is_too_old(&why) && why.remedy().contains("newer version"), "{why}");
         cluster.shutdown().await;
     });
@@ -40,70 +47,72 @@ fn a_program_that_is_too_old_stops_and_leaves_all_as_it_is() {
                 Err(OpenError::Store(why)) => why,
                 Err(error) => panic!("{error}"),
                 Ok(cluster) => {
-                    let Fatal::Store(why) = cluster.fatal().await else { panic!("another reason") };
+                    let Fatal::Store(why) = cluster.fatal().await else { panic!("expected a store error") };
                     cluster.shutdown().await;
                     why
                 }
             };
             assert!(is_too_old(&why), "{why}");
         });
-        assert!(!dir.path().join("quarantine").exists(), "the newer program goes on with it");
+        assert!(!dir.path().join("quarantine").exists(), "the data stays usable for a newer binary");
     }
 }
 
-/// A state that has it in force is told apart before anything of it is read that is not known here.
+/// The version is checked before any unsupported record of the snapshot is decoded.
 #[test]
 fn a_snapshot_of_a_later_version_is_refused_by_its_version() {
     let dir = tempfile::tempdir().unwrap();
     let mut state = runtime().block_on(async {
-        let Opened::Vacant(vacant) = Cluster::open(options(dir.path())).await.unwrap() else { panic!() };
-        let newer = NewMember { speaks: speaks() + 1, ..me("n1") };
-        let cluster = vacant.init("c1", newer, ipsec::types::Millis(1)).await.unwrap();
+        let Opened::Uninitialized(uninitialized) = Cluster::open(options(dir.path())).await.unwrap() else {
+            panic!()
+        };
+        let newer = NewMember { max_version: supported_version() + 1, ..me("n1") };
+        let cluster = uninitialized.init("c1", newer, ipsec::types::Millis(1)).await.unwrap();
         cluster.shutdown().await;
         State::clone(&cluster.state())
     });
     let read = |state: &State| {
-        let mut octets = Vec::new();
-        state.encode_snapshot(&mut octets).unwrap();
-        State::decode_snapshot(&mut octets.as_slice()).map(|state| state.digest())
+        let mut bytes = Vec::new();
+        state.encode_snapshot(&mut bytes).unwrap();
+        State::decode_snapshot(&mut bytes.as_slice()).map(|state| state.digest())
     };
     assert_eq!(read(&state).unwrap(), state.digest());
-    state.apply(state.applied() + 1, &Command::SetClusterVersion(speaks() + 1)).result.unwrap();
+    state.apply(state.applied() + 1, &Command::SetClusterVersion(supported_version() + 1)).result.unwrap();
     let why = read(&state).unwrap_err().to_string();
-    assert!(why.contains(&format!("speaks up to {}", speaks())), "{why}");
+    assert!(why.contains(&format!("supports only up to {}", supported_version())), "{why}");
 }
 
 #[test]
-fn a_command_of_the_next_version_is_not_understood_before() {
-    if speaks() > 1 {
-        return begins_with_the_next_version();
+fn next_version_command_is_rejected_by_current_version() {
+    if supported_version() > 1 {
+        return check_as_next_version();
     }
     assert_eq!(Command::decode(SWEEP_TOKENS), Err(raft::state::DecodeError::Unknown));
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        let cluster = found(dir.path()).await;
+        let cluster = init_cluster(dir.path()).await;
         let forwarded = raft::transport::Request::Propose(std::sync::Arc::new(SWEEP_TOKENS.to_vec().into()));
         let refused = cluster.serve(forwarded).await.unwrap_err();
-        assert!(refused.contains("does not know"), "it must not get into the log: {refused}");
+        assert!(refused.contains("does not support"), "the command must not enter the log: {refused}");
         cluster.propose(rotate(0, secret(1))).await.unwrap();
         cluster.shutdown().await;
     });
 }
 
-/// What the next version itself does with it.
-fn begins_with_the_next_version() {
+/// Checks the same command when running as the next version.
+fn check_as_next_version() {
     use raft::state::{Effect, Refusal};
 
     let command = Command::decode(SWEEP_TOKENS).unwrap();
-    assert_eq!((command.since(), command.encode().as_slice()), (speaks(), SWEEP_TOKENS));
+    assert_eq!((command.min_version(), command.encode().as_slice()), (supported_version(), SWEEP_TOKENS));
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
-        // A new cluster has all that its founder has.
-        let cluster = found(dir.path()).await;
-        assert_eq!(cluster.state().cluster().unwrap().version, speaks());
+        // A new cluster starts at its founder's version.
+        let cluster = init_cluster(dir.path()).await;
+        assert_eq!(cluster.state().cluster().unwrap().version, supported_version());
         assert_eq!(cluster.propose(command.clone()).await.unwrap().effect, Effect::Unchanged);
         cluster.shutdown().await;
     });
-    let not_begun = Refusal::NotBegun { needs: speaks(), current: speaks() - 1 };
-    assert_eq!(State::default().check_begun(&command), Err(not_begun));
+    let too_low = Refusal::VersionTooLow { needs: supported_version(), current: supported_version() - 1 };
+    assert_eq!(State::default().check_supported(&command), Err(too_low));
 }

@@ -1,23 +1,18 @@
-//! The gateway in a box: network namespaces, real peers, faults, checkers; also the developer's commands.
+//! The test harness: network namespaces, real peers, fault injection and checkers, plus the developer's commands.
 //!
 //! ```text
-//!   bench      what the gateway costs, beside strongSwan: figures, never a verdict
-//!   cargo      runs cargo with the features of this build
-//!   world      client - gateway - server in network namespaces, and what runs in them
-//!   charon     an unmodified strongSwan, as the client or as the gateway to compare with
-//!   checkers   a capture file against the invariants I1, I2, I3, I8: one file each
-//!   compose    three gateways, a client and a web server as containers
-//!   fuzz       a fuzzer on every way in
-//!   lanes      scenarios side by side
-//!   model      the protocol of takeovers, numbers and records: every reachable state
-//!   mutants    rules that are left out one at a time, and the tests that must notice
-//!   tshark     a second opinion on every integrity value, by code that is not ours
-//!   scenarios  scripts over all of these
-//!   spec       which requirement has code, which has a test
-//!   verify     the quick and the full test tier
+//!   support    results, process execution, cargo, a test CA, key extraction
+//!   checkers   checks of captures and histories against the invariants: one file each
+//!   model      exhaustive models of the takeover, sequence number and record protocols
+//!   net        client - gateway - server in network namespaces; strongSwan; tshark as an independent check
+//!   fixtures   a connected single node or cluster, the starting point of most scenarios
+//!   chaos      seeded fault sequences against a cluster under load
+//!   scenarios  end-to-end tests built on all of these
+//!   bench      benchmarks, compared with strongSwan; they report and never assert
+//!   tools      the test tiers, parallel runs, requirement coverage, mutants, fuzzing, containers
 //! ```
 //!
-//! Nothing here parses packets with the code that it judges: the checkers have their own small readers.
+//! The checkers do not parse packets with the code under test: they have their own small parsers.
 #![forbid(unsafe_code)]
 
 pub mod bench;

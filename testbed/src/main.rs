@@ -1,7 +1,7 @@
 //! The developer's commands: `cargo verify`, `cargo fix-all`, `cargo netns`, `cargo spec`,
 //! `cargo figures`, `cargo model`, `cargo compose`, `cargo chaos`, `cargo fuzz-all`.
 //!
-//! The aliases are in `.cargo/config.toml`. Exit code 0 when all is well, 1 when not, 2 for a wrong command line.
+//! The aliases are in `.cargo/config.toml`. The exit code is 0 on success, 1 on failure, and 2 for a usage error.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use testbed::tools::{compose, fuzz, mutants, spec, verify};
 use testbed::{bench, chaos, model, scenarios};
 
 #[derive(Parser, Debug)]
-#[command(name = "testbed", about = "Checks, scenarios and figures of pontoon")]
+#[command(name = "testbed", about = "Checks, scenarios and benchmarks of pontoon")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -25,111 +25,111 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// The quick test tier: lints, tests, a slice of the simulation and a few scenarios
+    /// Run the quick test tier: lints, tests, a slice of the simulation and a few scenarios
     Verify {
-        /// The full tier: also mutants, compose, real-time tests and all scenarios
+        /// Run the full tier: also mutants, compose, real-time tests and all scenarios
         #[arg(long)]
         full: bool,
-        /// Leave the scenarios out
+        /// Skip the scenarios
         #[arg(long)]
         without_scenarios: bool,
     },
-    /// Put right what a program can
+    /// Apply automatic fixes
     Fix,
-    /// Scenarios in network namespaces, those whose names begin so, or all
+    /// Run the scenarios with these name prefixes, or all, in network namespaces
     Netns {
         names: Vec<String>,
-        /// Only name them
+        /// List the scenarios without running them
         #[arg(long)]
         list: bool,
-        /// At their full size: hours, where `cargo verify` takes minutes
+        /// Run at full size, which takes hours instead of minutes
         #[arg(long)]
         full: bool,
-        /// The program under test is built already
+        /// Do not build the program under test
         #[arg(long, hide = true)]
         built: bool,
-        /// The names are whole ones
+        /// Match whole names instead of prefixes
         #[arg(long, hide = true)]
         exact: bool,
         /// Also write the results to this file
         #[arg(long, hide = true)]
         report: Option<PathBuf>,
     },
-    /// Figures: those of these names, or all
+    /// Run the named benchmarks, or all
     Bench {
         /// setup, proofs, commit, throughput, gap, memory, handover, download, alarms, ha
         names: Vec<String>,
-        /// Some seconds each: to see whether it works, not to quote
+        /// Run each for a few seconds, as a smoke test
         #[arg(long)]
         quick: bool,
-        /// The program to measure is built already
+        /// Do not build the program under test
         #[arg(long, hide = true)]
         built: bool,
-        /// Also write the figures to this file
+        /// Also write the results to this file
         #[arg(long)]
         json: Option<PathBuf>,
     },
-    /// Every reachable state of the protocol, and what breaks without each of its rules
+    /// Model-check the protocol, and show what breaks without each of its rules
     Model {
-        /// Only as far as the tests go: some seconds
+        /// Use the small bounds of the tests, which take seconds
         #[arg(long)]
         quick: bool,
     },
-    /// Each rule of the protocol left out once: whether a test notices
+    /// Disable each protocol rule in turn and check that a test fails
     Mutate,
-    /// A fuzzer on the targets of these names, or on all
+    /// Fuzz the named targets, or all
     Fuzz {
         names: Vec<String>,
-        /// For each
+        /// Time per target
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
         seconds: u32,
     },
-    /// Three gateways, a client and a web server as containers of this machine's engine
+    /// Run three gateways, a client and a web server as local containers
     Compose {
         #[command(subcommand)]
-        act: Act,
+        act: ComposeAction,
     },
-    /// A cluster under load whose network and nodes fail by a seed, and the judgement
+    /// Inject seeded network and node faults into a cluster under load, and check the result
     Chaos {
-        /// What goes wrong: halves, majority-ring, bridge, mute, one-way, deaf, leader-alone, owner-alone, killed, stopped,
-        /// wiped, gone, starved, rough, slow, disk-slow, disk-failing, disk-full, clocks, combined, everything,
-        /// restored, restored-rebooted, restored-majority; all of them when none is named
+        /// Faults to inject: halves, majority-ring, bridge, mute, one-way, deaf, leader-alone, owner-alone, killed,
+        /// stopped, wiped, gone, starved, rough, slow, disk-slow, disk-failing, disk-full, clocks, combined,
+        /// everything, restored, restored-rebooted, restored-majority; all by default
         names: Vec<String>,
-        /// Decides what happens when and to whom; a new one when it is not given
+        /// Seed for the order and targets of the faults; a new one by default
         #[arg(long)]
         seed: Option<u64>,
         #[arg(long, default_value_t = chaos::Nemesis::ALL.len())]
         rounds: usize,
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
         nodes: u8,
-        /// What there is to do besides: steady, storm, fast, tiny, moves or idle; the seed chooses when it is not given
+        /// Additional load: steady, storm, fast, tiny, moves or idle; chosen by the seed by default
         #[arg(long, value_parser = load)]
         load: Option<chaos::Load>,
-        /// The program under test is built already
+        /// Do not build the program under test
         #[arg(long, hide = true)]
         built: bool,
     },
-    /// Which requirement has code, which has a test
+    /// Show which requirements have code and tests
     Spec {
-        /// Every row, not only the sums
+        /// List every requirement, not only the totals
         #[arg(long)]
         all: bool,
     },
 }
 
 #[derive(Subcommand, Clone, Copy, Debug)]
-enum Act {
-    /// Everything, from nothing to a tunnel; or what is missing of it
+enum ComposeAction {
+    /// Create whatever is missing, up to an established tunnel
     Up,
-    /// A file through the tunnel
+    /// Download a file through the tunnel
     Download,
-    /// SIGKILL to the gateway that has the tunnel
+    /// Send SIGKILL to the gateway that owns the tunnel
     KillOwner,
-    /// What the gateways say of themselves
+    /// Show the cluster's status
     Status,
-    /// Take all of it away, volumes included
+    /// Remove all containers, networks and volumes
     Down,
-    /// What `cargo verify --full` runs: all of this, and what may go wrong
+    /// Run the end-to-end check of `cargo verify --full`, including failures
     Check,
 }
 
@@ -147,12 +147,12 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<bool> {
     match command {
         Command::Verify { full, without_scenarios } => {
-            verify::verify(verify::Choice { full, without_scenarios })
+            verify::verify(verify::VerifyOptions { full, without_scenarios })
         }
         Command::Fix => verify::fix().map(|()| true),
         Command::Netns { list: true, .. } => {
             for scenario in scenarios::all() {
-                println!("{:<28} {}", scenario.name, scenario.what);
+                println!("{:<28} {}", scenario.name, scenario.description);
             }
             Ok(true)
         }
@@ -175,10 +175,10 @@ fn run(command: Command) -> Result<bool> {
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),
         Command::Chaos { names, seed, rounds, nodes, load, built } => {
             let seed = seed.unwrap_or_else(testbed::support::now_us);
-            let drawn = chaos::Plan::drawn(nodes.into(), seed, rounds, &chosen(&names)?);
-            cause_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), ..drawn }, built)
+            let drawn = chaos::Plan::from_seed(nodes.into(), seed, rounds, &parse_faults(&names)?);
+            run_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), ..drawn }, built)
         }
-        Command::Compose { act } => contain(act).map(|()| true),
+        Command::Compose { act: action } => run_compose(action).map(|()| true),
         Command::Spec { all } => {
             let coverage = spec::cover(&testbed::support::root())?;
             print!("{}", coverage.table(all));
@@ -195,10 +195,10 @@ fn netns(chosen: &[Scenario], full: bool, built: bool, report: Option<PathBuf>) 
     if !built && !sandbox::inside() {
         cargo::build_program()?;
     }
-    let wants_newer = chosen.iter().any(|it| it.name.starts_with(scenarios::NEWER));
-    if wants_newer
+    let needs_newer = chosen.iter().any(|it| it.name.starts_with(scenarios::NEWER));
+    if needs_newer
         && !sandbox::inside()
-        && let Err(why) = newer::make()
+        && let Err(why) = newer::install()
     {
         println!("  {why}");
     }
@@ -213,35 +213,35 @@ fn netns(chosen: &[Scenario], full: bool, built: bool, report: Option<PathBuf>) 
     Ok(verify::summarise(&items))
 }
 
-fn chosen(names: &[String]) -> Result<Vec<chaos::Nemesis>> {
+fn parse_faults(names: &[String]) -> Result<Vec<chaos::Nemesis>> {
     if names.is_empty() {
         return Ok(chaos::Nemesis::ALL.to_vec());
     }
     let known = |name: &String| {
-        let found = chaos::Nemesis::ALL.into_iter().find(|nemesis| nemesis.word() == name);
-        found.context(format!("nothing is called {name}; `cargo chaos --help` names what there is"))
+        let found = chaos::Nemesis::ALL.into_iter().find(|nemesis| nemesis.name() == name);
+        found.context(format!("unknown fault {name}; `cargo chaos --help` lists the faults"))
     };
     names.iter().map(known).collect()
 }
 
 fn load(name: &str) -> std::result::Result<chaos::Load, String> {
-    let found = chaos::Load::ALL.into_iter().find(|load| load.word() == name);
-    found.ok_or_else(|| format!("{:?} are what there is", chaos::Load::ALL.map(chaos::Load::word)))
+    let found = chaos::Load::ALL.into_iter().find(|load| load.name() == name);
+    found.ok_or_else(|| format!("expected one of {:?}", chaos::Load::ALL.map(chaos::Load::name)))
 }
 
-fn cause_chaos(plan: &chaos::Plan, built: bool) -> Result<bool> {
+fn run_chaos(plan: &chaos::Plan, built: bool) -> Result<bool> {
     if !built && !sandbox::inside() {
         cargo::build_program()?;
     }
     sandbox::enter()?;
-    let ended = scenarios::run_one("chaos", "by a seed", false, |bed| chaos::run(bed, plan))?;
+    let ended = scenarios::run_one("chaos", "seeded faults", false, |env| chaos::run(env, plan))?;
     Ok(verify::summarise(&verify::items(&[ended])))
 }
 
-fn contain(act: Act) -> Result {
+fn run_compose(action: ComposeAction) -> Result {
     let compose = compose::Compose::find()?;
-    match act {
-        Act::Up => {
+    match action {
+        ComposeAction::Up => {
             cargo::build_program()?;
             compose.up()?;
             print!("{}", compose.status()?);
@@ -249,13 +249,13 @@ fn contain(act: Act) -> Result {
                 "\nnext:  cargo compose download, and meanwhile  cargo compose kill-owner\nundo:  cargo compose down"
             );
         }
-        Act::Download => print!("{}", compose.download()?),
-        Act::KillOwner => {
-            println!("{} had the tunnel and is killed\nundo:  cargo compose up", compose.kill_owner()?)
+        ComposeAction::Download => print!("{}", compose.download()?),
+        ComposeAction::KillOwner => {
+            println!("killed {}, the owner of the tunnel\nundo:  cargo compose up", compose.kill_owner()?)
         }
-        Act::Status => print!("{}", compose.status()?),
-        Act::Down => compose.down()?,
-        Act::Check => {
+        ComposeAction::Status => print!("{}", compose.status()?),
+        ComposeAction::Down => compose.down()?,
+        ComposeAction::Check => {
             cargo::build_program()?;
             compose::check()?;
         }

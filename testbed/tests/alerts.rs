@@ -1,4 +1,4 @@
-//! Holds the alert rules and the monitoring manual against the health codes and metrics of the source.
+//! Checks the alert rules and the monitoring manual against the health codes and metrics in the source.
 //!
 //! The scenario `o5-alerts` evaluates the same rules with `promtool`.
 #![allow(clippy::unwrap_used)]
@@ -16,7 +16,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-').filter(|word| !word.is_empty())
 }
 
-/// Each code that a rule selects, with the severity of that rule.
+/// Returns each code that a rule selects, with the severity of that rule.
 fn alerted_codes(rules: &str) -> Vec<(&str, &str)> {
     let mut found = Vec::new();
     for rule in rules.split("- alert:").skip(1) {

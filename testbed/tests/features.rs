@@ -5,7 +5,7 @@
 
 use testbed::support::{cargo, root};
 
-/// The features of the product's crates that cargo enables for these arguments, dev-dependencies included.
+/// Returns the features of the product's crates that cargo enables for these arguments, dev-dependencies included.
 fn features(arguments: &[&str]) -> Vec<String> {
     let mut tree = cargo::command(&["tree", "--offline", "--prefix", "none", "--format", "{lib}:{f}"]);
     let output = tree.args(arguments).output().unwrap();
@@ -22,7 +22,7 @@ fn features(arguments: &[&str]) -> Vec<String> {
     found
 }
 
-/// The arguments of a command line that select packages and features.
+/// Returns the arguments of a command line that select packages and features.
 fn selection(line: &str) -> Vec<&str> {
     let words: Vec<&str> = line.split_whitespace().take_while(|word| !["--", "&&"].contains(word)).collect();
     let selects = |at: usize| {
@@ -42,7 +42,7 @@ fn ordinary_builds_have_no_fault_injection() {
 }
 
 #[test]
-fn the_image_is_built_without_what_only_tests_need() {
+fn image_is_built_without_test_features() {
     let dockerfile = std::fs::read_to_string(root().join("testbed/compose/Dockerfile")).unwrap();
     assert_eq!(features(&selection(dockerfile.split_once("cargo build").unwrap().1)), [""; 0]);
 }

@@ -1,12 +1,12 @@
-//! Distinguished names (RFC 5280, 4.1.2.4): as a text for people and patterns, and whether two are the same.
+//! Formats and compares distinguished names (RFC 5280, 4.1.2.4).
 
 use std::fmt::Write as _;
 
 use x509_parser::prelude::{FromDer, X509Name};
 use x509_parser::x509::AttributeTypeAndValue;
 
-/// What the attributes are called in a text (RFC 4514, 3); others are shown by their number.
-const SHORT: [(&str, &str); 11] = [
+/// Short names of attribute types (RFC 4514, 3). Other types are shown as OIDs.
+const SHORT_NAMES: [(&str, &str); 11] = [
     ("2.5.4.3", "CN"),
     ("2.5.4.5", "serialNumber"),
     ("2.5.4.6", "C"),
@@ -20,8 +20,8 @@ const SHORT: [(&str, &str); 11] = [
     ("1.2.840.113549.1.9.1", "E"),
 ];
 
-/// `C=CH, O=Example, CN=alice`, in the order of the name itself. What a value could be mistaken for is escaped, so that
-/// nobody's common name looks like somebody's organisation. `None`: not a name.
+/// Formats a name as `C=CH, O=Example, CN=alice`, in encoded order. Special characters are escaped, so that a value
+/// cannot imitate another attribute. Returns `None` if `der` is not a name.
 pub fn name_text(der: &[u8]) -> Option<String> {
     let mut text = String::new();
     for attribute in read(der)?.iter_attributes() {
@@ -29,7 +29,7 @@ pub fn name_text(der: &[u8]) -> Option<String> {
             text.push_str(", ");
         }
         let oid = attribute.attr_type().to_id_string();
-        let short = SHORT.iter().find(|(known, _)| *known == oid).map(|(_, short)| *short);
+        let short = SHORT_NAMES.iter().find(|(known, _)| *known == oid).map(|(_, short)| *short);
         text.push_str(short.unwrap_or(&oid));
         text.push('=');
         match attribute.as_str() {
@@ -43,8 +43,7 @@ pub fn name_text(der: &[u8]) -> Option<String> {
     Some(text)
 }
 
-/// True when two names have the same attributes in the same order, whatever string types they are written in and without
-/// regard to case (RFC 5280, 7.1).
+/// Returns whether two names have the same attributes in the same order, ignoring string type and case (RFC 5280, 7.1).
 pub fn same_name(one: &[u8], other: &[u8]) -> bool {
     let (Some(first), Some(second)) = (read(one), read(other)) else { return false };
     let value = |attribute: &AttributeTypeAndValue<'_>| {

@@ -1,13 +1,12 @@
-//! Revocation lists (RFC 5280, 5): judged once when they come, looked up at every login.
+//! Certificate revocation lists (RFC 5280, 5): validated once on arrival, consulted at every authentication.
 //!
 //! ```text
-//!   octets ─> RevocationList::all_of ─ named, signed by one of these, understood as a whole? ─> a list to believe
-//!                                                                                                  │
-//!   login ─> Authorities::verify ─> Revocations: the newest of each authority <─────── put ────────┘
+//!   bytes ─> RevocationList::parse_all ─ known issuer, valid signature, fully supported? ─> validated CRL
+//!                                                                                                 │
+//!   authentication ─> TrustStore::verify ─> Revocations: the newest CRL of each CA <──── put ─────┘
 //! ```
 //!
-//! A list speaks for its own authority only. Lists that say what has changed since another one, or that speak for other
-//! authorities, are refused: `webpki` knows what it does not understand.
+//! A CRL applies only to its own CA. Delta CRLs and indirect CRLs are rejected, because `webpki` does not support them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,21 +23,21 @@ use x509_parser::time::ASN1Time;
 use super::{Certificate, same_name};
 use crate::hash::sha256;
 
-/// An authority by its name and key, whichever of its own certificates it shows.
+/// Identifies a CA by name and key, so that all certificates of one CA have the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IssuerId(pub [u8; 32]);
 
 impl IssuerId {
-    pub fn of(authority: &Certificate) -> IssuerId {
-        IssuerId(sha256(&[&authority.subject, &authority.spki]))
+    pub fn of(ca: &Certificate) -> IssuerId {
+        IssuerId(sha256(&[&ca.subject, &ca.spki]))
     }
 }
 
-/// A list that its authority has signed. There is no other.
+/// A CRL whose signature has been verified.
 pub struct RevocationList {
     der: Vec<u8>,
     issuer: IssuerId,
-    /// Seconds since 1970: when it was made, and when there will be a newer one.
+    /// `thisUpdate` and `nextUpdate`, in Unix seconds.
     pub this_update: i64,
     pub next_update: i64,
     /// CRLNumber, without leading zeros.
@@ -48,46 +47,46 @@ pub struct RevocationList {
     serials: Vec<Box<[u8]>>,
 }
 
-/// Why octets are no list to believe.
+/// The reason for rejecting a CRL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BadList {
+pub enum CrlError {
     Malformed,
-    /// None of the authorities has its issuer's name.
-    Stranger,
-    /// Not signed by the authority that it names, or in a way that is not accepted.
+    /// No CA has the CRL's issuer name.
+    UnknownIssuer,
+    /// The signature is not from the named CA, or uses an unsupported algorithm.
     Signature,
-    /// It says something that is not understood here: then all of it may mean something else (RFC 5280, 5.2).
+    /// The CRL uses an unsupported feature, which could change the meaning of all of it (RFC 5280, 5.2).
     Unsupported,
 }
 
-/// For which certificates a list speaks, where it is not for all of its authority (RFC 5280, 5.2.5).
+/// The certificates that a partitioned CRL covers (RFC 5280, 5.2.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Scope {
-    /// Where such lists are: a certificate that is to be found on this one names one of them.
+    /// Distribution point URIs. A covered certificate names one of them.
     addresses: Vec<String>,
     users_only: bool,
-    authorities_only: bool,
+    cas_only: bool,
 }
 
 impl RevocationList {
-    /// The lists of a text, PEM or DER, each of which one of `authorities` must have signed.
-    pub fn all_of(text: &[u8], authorities: &[Certificate]) -> Result<Vec<RevocationList>, BadList> {
-        lists_of(text)?.iter().map(|der| RevocationList::from_der(der, authorities)).collect()
+    /// Parses all CRLs in PEM or DER input. Each must be signed by one of `cas`.
+    pub fn parse_all(text: &[u8], cas: &[Certificate]) -> Result<Vec<RevocationList>, CrlError> {
+        lists_of(text)?.iter().map(|der| RevocationList::from_der(der, cas)).collect()
     }
 
     //= RV-2
-    fn from_der(der: &[u8], authorities: &[Certificate]) -> Result<RevocationList, BadList> {
-        let Frame { signed, algorithm, signature, issuer, this_update, next_update, number, scope } =
-            Frame::read(der).ok_or(BadList::Malformed)?;
-        let mut named = authorities.iter().filter(|it| same_name(&it.subject, issuer)).peekable();
-        named.peek().ok_or(BadList::Stranger)?;
-        let signer = named.find(|it| it.signs_lists && has_signed(it, algorithm, signed, signature));
-        let issuer = IssuerId::of(signer.ok_or(BadList::Signature)?);
-        // Now that it is known who speaks, there may be much to read.
-        let list = BorrowedCertRevocationList::from_der(der).map_err(|_| BadList::Unsupported)?;
+    fn from_der(der: &[u8], cas: &[Certificate]) -> Result<RevocationList, CrlError> {
+        let CrlEnvelope { signed, algorithm, signature, issuer, this_update, next_update, number, scope } =
+            CrlEnvelope::read(der).ok_or(CrlError::Malformed)?;
+        let mut named = cas.iter().filter(|it| same_name(&it.subject, issuer)).peekable();
+        named.peek().ok_or(CrlError::UnknownIssuer)?;
+        let signer = named.find(|it| it.can_sign_crls && has_signed(it, algorithm, signed, signature));
+        let issuer = IssuerId::of(signer.ok_or(CrlError::Signature)?);
+        // Parse the entries, which may be many, only after the signature is verified.
+        let list = BorrowedCertRevocationList::from_der(der).map_err(|_| CrlError::Unsupported)?;
         let mut serials = Vec::new();
         for entry in &list {
-            let entry = entry.map_err(|_| BadList::Unsupported)?;
+            let entry = entry.map_err(|_| CrlError::Unsupported)?;
             serials.push(trimmed(entry.serial_number).into());
         }
         serials.sort_unstable();
@@ -95,10 +94,10 @@ impl RevocationList {
         Ok(RevocationList { der: der.to_vec(), issuer, this_update, next_update, number, scope, serials })
     }
 
-    /// The names of the issuers of the lists of a text, in DER. Whether they have signed them is not looked at.
-    pub fn issuers_of(text: &[u8]) -> Result<Vec<Vec<u8>>, BadList> {
+    /// Returns the DER issuer name of each CRL in `text`, without verifying signatures.
+    pub fn issuers_of(text: &[u8]) -> Result<Vec<Vec<u8>>, CrlError> {
         let issuer = |der: &CertificateRevocationListDer<'_>| {
-            Frame::read(der).map(|frame| frame.issuer.to_vec()).ok_or(BadList::Malformed)
+            CrlEnvelope::read(der).map(|frame| frame.issuer.to_vec()).ok_or(CrlError::Malformed)
         };
         lists_of(text)?.iter().map(issuer).collect()
     }
@@ -111,7 +110,7 @@ impl RevocationList {
         self.issuer
     }
 
-    /// How many certificates are on it.
+    /// Returns the number of revoked certificates.
     pub fn len(&self) -> usize {
         self.serials.len()
     }
@@ -120,38 +119,38 @@ impl RevocationList {
         self.serials.is_empty()
     }
 
-    /// `now`: seconds since 1970.
-    pub fn has_ended(&self, now: i64) -> bool {
+    /// Returns whether `nextUpdate` has been reached. `now` is in Unix seconds.
+    pub fn is_expired(&self, now: i64) -> bool {
         now >= self.next_update
     }
 
-    /// Grows from list to list: when it was made, and the length and digits of its number. Authorities that were set up
-    /// again begin to count anew, so time comes first.
+    /// Returns a key that increases with each new CRL: `thisUpdate`, then the length and digits of the CRL number. Time
+    /// comes first because a reinstalled CA restarts its numbering.
     pub fn order(&self) -> (i64, usize, &[u8]) {
         (self.this_update, self.number.len(), &self.number)
     }
 
-    /// True when it takes the place of `other`.
+    /// Returns whether this CRL supersedes `other`.
     pub fn is_newer_than(&self, other: &RevocationList) -> bool {
         self.order() > other.order()
     }
 
-    fn names(&self, serial: &[u8]) -> bool {
+    fn contains(&self, serial: &[u8]) -> bool {
         self.serials.binary_search_by(|known| (**known).cmp(serial)).is_ok()
     }
 
-    /// Whether a certificate of its authority that is not on it is good.
+    /// Returns whether a certificate of this CRL's CA is within the CRL's scope.
     //= RV-4
-    fn speaks_for(&self, certificate: &Certificate) -> bool {
+    fn covers(&self, certificate: &Certificate) -> bool {
         let Some(scope) = &self.scope else { return true };
-        let kind = if certificate.is_authority { !scope.users_only } else { !scope.authorities_only };
-        let points = certificate.list_addresses.as_ref();
+        let kind = if certificate.is_ca { !scope.users_only } else { !scope.cas_only };
+        let points = certificate.crl_urls.as_ref();
         kind && points.is_none_or(|points| points.iter().any(|it| scope.addresses.contains(it)))
     }
 }
 
-/// What stands around the entries of a list, which may be many.
-struct Frame<'a> {
+/// The fields of a CRL other than its entries.
+struct CrlEnvelope<'a> {
     signed: &'a [u8],
     /// The content of `signatureAlgorithm`.
     algorithm: &'a [u8],
@@ -163,8 +162,8 @@ struct Frame<'a> {
     scope: Option<Scope>,
 }
 
-impl<'a> Frame<'a> {
-    fn read(der: &'a [u8]) -> Option<Frame<'a>> {
+impl<'a> CrlEnvelope<'a> {
+    fn read(der: &'a [u8]) -> Option<CrlEnvelope<'a>> {
         let mut rest = der;
         let mut list = element(&mut rest, Tag::Sequence)?.1;
         if !rest.is_empty() {
@@ -177,7 +176,7 @@ impl<'a> Frame<'a> {
         element(&mut inside, Tag::Sequence)?;
         let issuer = element(&mut inside, Tag::Sequence)?.0;
         let (this_update, next_update) = (time(&mut inside)?, time(&mut inside)?);
-        let mut frame = Frame {
+        let mut frame = CrlEnvelope {
             signed,
             algorithm,
             signature,
@@ -209,7 +208,7 @@ impl<'a> Frame<'a> {
                     self.scope = Some(Scope {
                         addresses: point.distribution_point.iter().flat_map(addresses).collect(),
                         users_only: point.only_contains_user_certs,
-                        authorities_only: point.only_contains_ca_certs,
+                        cas_only: point.only_contains_ca_certs,
                     });
                 }
                 _ => {}
@@ -219,7 +218,7 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// The next element, which must be of this kind: all of it, and its content.
+/// Consumes the next DER element, which must have `tag`. Returns its full encoding and its content.
 fn element<'a>(rest: &mut &'a [u8], tag: Tag) -> Option<(&'a [u8], &'a [u8])> {
     let all: &'a [u8] = rest;
     let (after, any) = Any::from_der(all).ok()?;
@@ -235,7 +234,7 @@ fn time<'a>(rest: &mut &'a [u8]) -> Option<i64> {
     Some(time.timestamp())
 }
 
-/// The addresses that a distribution point has.
+/// Returns the URIs of a distribution point.
 pub(super) fn addresses(point: &DistributionPointName<'_>) -> Vec<String> {
     let DistributionPointName::FullName(names) = point else { return Vec::new() };
     let address = |name: &GeneralName<'_>| match name {
@@ -245,7 +244,7 @@ pub(super) fn addresses(point: &DistributionPointName<'_>) -> Vec<String> {
     names.iter().filter_map(address).collect()
 }
 
-/// A number as it is compared: DER puts a zero before some.
+/// Strips leading zeros for comparison: DER prepends one to some integers.
 pub(super) fn trimmed(mut number: &[u8]) -> &[u8] {
     while let [0, rest @ ..] = number {
         number = rest;
@@ -253,51 +252,51 @@ pub(super) fn trimmed(mut number: &[u8]) -> &[u8] {
     number
 }
 
-fn has_signed(authority: &Certificate, algorithm: &[u8], signed: &[u8], signature: &[u8]) -> bool {
-    let spki = SubjectPublicKeyInfoDer::from(authority.spki.as_slice());
+fn has_signed(ca: &Certificate, algorithm: &[u8], signed: &[u8], signature: &[u8]) -> bool {
+    let spki = SubjectPublicKeyInfoDer::from(ca.spki.as_slice());
     let Ok(key) = RawPublicKeyEntity::try_from(&spki) else { return false };
     let mut fitting =
         webpki::ALL_VERIFICATION_ALGS.iter().filter(|it| it.signature_alg_id().as_ref() == algorithm);
     fitting.any(|&it| key.verify_signature(it, signed, signature).is_ok())
 }
 
-/// PEM with any number of lists, or one in DER.
-fn lists_of(text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'_>>, BadList> {
+/// Splits PEM input into CRLs, or treats the input as one DER CRL.
+fn lists_of(text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'_>>, CrlError> {
     let lists: Vec<CertificateRevocationListDer<'_>> = CertificateRevocationListDer::pem_slice_iter(text)
         .collect::<Result<_, _>>()
-        .map_err(|_| BadList::Malformed)?;
+        .map_err(|_| CrlError::Malformed)?;
     Ok(if lists.is_empty() { vec![CertificateRevocationListDer::from(text)] } else { lists })
 }
 
-/// The lists in force. Clones are one: a new list counts from its `put` on, wherever somebody asks.
+/// The current CRLs. Clones share state: a CRL takes effect in all of them as soon as `put` returns.
 #[derive(Clone, Default)]
-pub struct Revocations(Arc<RwLock<Known>>);
+pub struct Revocations(Arc<RwLock<CrlTable>>);
 
 #[derive(Default)]
-struct Known {
-    /// Of each authority the newest, or the newest for each scope.
+struct CrlTable {
+    /// The newest CRL of each CA and scope.
     lists: BTreeMap<IssuerId, Vec<Arc<RevocationList>>>,
     expected: BTreeSet<IssuerId>,
 }
 
-/// What lists say of a certificate.
+/// The revocation status of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Word {
+pub(super) enum RevocationStatus {
     Good,
     Revoked,
-    /// There is no list that would say it, or the newest has ended.
-    Nothing {
+    /// No CRL covers the certificate, or the newest one has expired.
+    Unknown {
         expected: bool,
     },
 }
 
 impl Revocations {
-    /// There is to be a list of this authority at all times.
-    pub fn expect(&self, authority: IssuerId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).expected.insert(authority);
+    /// Records that this CA must always have a CRL.
+    pub fn expect(&self, ca: IssuerId) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).expected.insert(ca);
     }
 
-    /// False when there is one that is as new.
+    /// Stores a CRL. Returns false if the stored one is at least as new.
     //= RV-3
     pub fn put(&self, list: Arc<RevocationList>) -> bool {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
@@ -310,37 +309,39 @@ impl Revocations {
         true
     }
 
-    pub fn lists_of(&self, authority: IssuerId) -> Vec<Arc<RevocationList>> {
+    pub fn lists_of(&self, ca: IssuerId) -> Vec<Arc<RevocationList>> {
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        known.lists.get(&authority).cloned().unwrap_or_default()
+        known.lists.get(&ca).cloned().unwrap_or_default()
     }
 
-    /// Whether a list names this certificate. One that has ended counts, too: what was revoked stays so.
-    pub(super) fn names(&self, issuer: IssuerId, serial: &[u8]) -> bool {
-        self.lists_of(issuer).iter().any(|list| list.names(serial))
+    /// Returns whether a CRL lists this certificate. Expired CRLs count, because revocation is permanent.
+    pub(super) fn is_revoked(&self, issuer: IssuerId, serial: &[u8]) -> bool {
+        self.lists_of(issuer).iter().any(|list| list.contains(serial))
     }
 
     //= RV-1
-    pub(super) fn say_of(&self, issuer: IssuerId, certificate: &Certificate, now: i64) -> Word {
-        if self.names(issuer, &certificate.serial) {
-            return Word::Revoked;
+    pub(super) fn status(&self, issuer: IssuerId, certificate: &Certificate, now: i64) -> RevocationStatus {
+        if self.is_revoked(issuer, &certificate.serial) {
+            return RevocationStatus::Revoked;
         }
-        let speaks = |list: &Arc<RevocationList>| !list.has_ended(now) && list.speaks_for(certificate);
-        if self.lists_of(issuer).iter().any(speaks) {
-            return Word::Good;
+        let applies = |list: &Arc<RevocationList>| !list.is_expired(now) && list.covers(certificate);
+        if self.lists_of(issuer).iter().any(applies) {
+            return RevocationStatus::Good;
         }
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        Word::Nothing { expected: known.expected.contains(&issuer) || certificate.list_addresses.is_some() }
+        RevocationStatus::Unknown {
+            expected: known.expected.contains(&issuer) || certificate.crl_urls.is_some(),
+        }
     }
 }
 
-impl BadList {
+impl CrlError {
     pub fn text(self) -> &'static str {
         match self {
-            BadList::Malformed => "no revocation list can be read in it (PEM or DER)",
-            BadList::Stranger => "it is the list of another authority",
-            BadList::Signature => "its authority has not signed it, or in a way that is not accepted",
-            BadList::Unsupported => "it is a kind of revocation list that is not understood",
+            CrlError::Malformed => "it contains no valid CRL (PEM or DER)",
+            CrlError::UnknownIssuer => "the CRL is from another CA",
+            CrlError::Signature => "the CRL's signature is invalid or unsupported",
+            CrlError::Unsupported => "this type of CRL is not supported",
         }
     }
 }

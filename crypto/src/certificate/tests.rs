@@ -1,4 +1,4 @@
-//! What is read of certificates, and which paths hold.
+//! Tests certificate parsing and path validation.
 
 use rcgen::{
     BasicConstraints, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints,
@@ -8,9 +8,9 @@ use rcgen::{
 use super::*;
 
 #[path = "../../../testbed/src/support/ca.rs"]
-pub(crate) mod authority;
+pub(crate) mod ca;
 
-use authority::{Authority, Issued, Key};
+use ca::{Ca, Issued, Key};
 
 /// 2026-06-01.
 pub(crate) const NOW: u64 = 1_780_272_000;
@@ -20,17 +20,17 @@ pub(crate) fn read(pem: &str) -> Certificate {
     Certificate::from_pem(pem.as_bytes()).unwrap().remove(0)
 }
 
-fn trusting(roots: &[&Authority]) -> Authorities {
-    let mut authorities = Authorities::default();
+fn trusting(roots: &[&Ca]) -> TrustStore {
+    let mut trust_store = TrustStore::default();
     for root in roots {
-        assert_eq!(authorities.add(root.certificate.as_bytes()).unwrap().len(), 1);
+        assert_eq!(trust_store.add(root.certificate.as_bytes()).unwrap().len(), 1);
     }
-    authorities
+    trust_store
 }
 
 #[test]
-fn a_certificate_says_whom_it_names() {
-    let root = Authority::root("root");
+fn certificate_names_are_parsed() {
+    let root = Ca::root("root");
     let names = ["gw.example.org", "alice@example.org", "192.0.2.1", "2001:db8::1"];
     let certificate = read(&root.issue("alice", &names, Key::P256).certificate);
     assert_eq!(name_text(&certificate.subject).unwrap(), "O=Example, CN=alice");
@@ -43,15 +43,15 @@ fn a_certificate_says_whom_it_names() {
             AlternativeName::Ip([&[0x20, 1, 0xd, 0xb8][..], &[0; 11], &[1]].concat()),
         ]
     );
-    assert!(!certificate.is_authority && !certificate.is_self_issued());
+    assert!(!certificate.is_ca && !certificate.is_self_issued());
     let root = read(&root.certificate);
-    assert!(root.is_authority && root.is_self_issued());
+    assert!(root.is_ca && root.is_self_issued());
     assert!(same_name(&certificate.issuer, &root.subject));
 }
 
 #[test]
-fn a_name_cannot_be_dressed_up_as_another() {
-    let root = Authority::root("root");
+fn name_text_escapes_special_characters() {
+    let root = Ca::root("root");
     let subject = |name: &str| read(&root.issue(name, &[], Key::P256).certificate).subject;
     assert_eq!(name_text(&subject("x, O=Corp")).unwrap(), "O=Example, CN=x\\, O\\=Corp");
     assert_eq!(name_text(&subject("a\nb")).unwrap(), "O=Example, CN=a\\0ab");
@@ -61,15 +61,15 @@ fn a_name_cannot_be_dressed_up_as_another() {
 }
 
 #[test]
-fn paths_that_hold_and_paths_that_do_not() {
-    let (root, other) = (Authority::root("root"), Authority::root("other"));
-    let middle = root.below("middle", |_| {});
-    let narrow = root.below("narrow", |params| {
+fn verify_accepts_only_valid_paths() {
+    let (root, other) = (Ca::root("root"), Ca::root("other"));
+    let middle = root.intermediate("middle", |_| {});
+    let narrow = root.intermediate("narrow", |params| {
         let permitted_subtrees = vec![GeneralSubtree::DnsName("example.org".into())];
         params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: vec![] });
     });
-    let last = root.below("last", |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
-    let behind_last = last.below("behind last", |_| {});
+    let last = root.intermediate("last", |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
+    let behind_last = last.intermediate("behind last", |_| {});
     let purpose = |purpose: ExtendedKeyUsagePurpose| {
         root.issue_with("x", &[], Key::P256, |params| params.extended_key_usages = vec![purpose])
     };
@@ -81,51 +81,51 @@ fn paths_that_hold_and_paths_that_do_not() {
         })
     };
     let leaf = root.issue("leaf", &[], Key::P256);
-    for (what, issued, between, result) in [
+    for (what, issued, intermediates, result) in [
         ("issued by the root", leaf.clone(), vec![], Ok(())),
         ("with RSA", root.issue("x", &[], Key::Rsa), vec![], Ok(())),
         ("with Ed25519", root.issue("x", &[], Key::Ed25519), vec![], Ok(())),
-        ("over one between", middle.issue("x", &[], Key::P256), vec![&middle], Ok(())),
-        ("without the one between", middle.issue("x", &[], Key::P256), vec![], Err(Distrust::UnknownIssuer)),
-        ("by a stranger", other.issue("x", &[], Key::P256), vec![&other], Err(Distrust::UnknownIssuer)),
-        ("a name that it may give", narrow.issue("x", &["a.example.org"], Key::P256), vec![&narrow], Ok(())),
+        ("via an intermediate", middle.issue("x", &[], Key::P256), vec![&middle], Ok(())),
+        ("intermediate missing", middle.issue("x", &[], Key::P256), vec![], Err(ChainError::UnknownIssuer)),
+        ("untrusted CA", other.issue("x", &[], Key::P256), vec![&other], Err(ChainError::UnknownIssuer)),
+        ("permitted name", narrow.issue("x", &["a.example.org"], Key::P256), vec![&narrow], Ok(())),
         (
-            "a name that it may not give",
+            "name outside the constraints",
             narrow.issue("x", &["a.example.com"], Key::P256),
             vec![&narrow],
-            Err(Distrust::Constraints),
+            Err(ChainError::Constraints),
         ),
         (
-            "an authority too many",
+            "path length exceeded",
             behind_last.issue("x", &[], Key::P256),
             vec![&behind_last, &last],
-            Err(Distrust::Constraints),
+            Err(ChainError::Constraints),
         ),
         ("for clients", purpose(ExtendedKeyUsagePurpose::ClientAuth), vec![], Ok(())),
-        ("for mail", purpose(ExtendedKeyUsagePurpose::EmailProtection), vec![], Err(Distrust::Purpose)),
-        ("a key that signs", usage(KeyUsagePurpose::DigitalSignature), vec![], Ok(())),
-        ("one that only encrypts", usage(KeyUsagePurpose::KeyEncipherment), vec![], Err(Distrust::Purpose)),
-        ("expired", dated(2020, 2026), vec![], Err(Distrust::Validity)),
-        ("not yet valid", dated(2027, 2030), vec![], Err(Distrust::Validity)),
+        ("for mail", purpose(ExtendedKeyUsagePurpose::EmailProtection), vec![], Err(ChainError::Purpose)),
+        ("signing key", usage(KeyUsagePurpose::DigitalSignature), vec![], Ok(())),
+        ("encryption-only key", usage(KeyUsagePurpose::KeyEncipherment), vec![], Err(ChainError::Purpose)),
+        ("expired", dated(2020, 2026), vec![], Err(ChainError::Validity)),
+        ("not yet valid", dated(2027, 2030), vec![], Err(ChainError::Validity)),
     ] {
         let chain: Vec<Certificate> = std::iter::once(&issued.certificate)
-            .chain(between.iter().map(|authority| &authority.certificate))
+            .chain(intermediates.iter().map(|authority| &authority.certificate))
             .map(|pem| read(pem))
             .collect();
         assert_eq!(trusting(&[&root]).verify(&chain, CLIENT, NOW).map(drop), result, "{what}");
     }
-    assert_eq!(trusting(&[&root]).verify(&[], CLIENT, NOW), Err(Distrust::Malformed));
-    assert_eq!(trusting(&[]).verify(&[read(&leaf.certificate)], CLIENT, NOW), Err(Distrust::UnknownIssuer));
+    assert_eq!(trusting(&[&root]).verify(&[], CLIENT, NOW), Err(ChainError::Malformed));
+    assert_eq!(trusting(&[]).verify(&[read(&leaf.certificate)], CLIENT, NOW), Err(ChainError::UnknownIssuer));
 }
 
-/// Whether the authority that is constrained stands between, or is the one that is trusted.
+/// The constrained CA is tested both as an intermediate and as the trust anchor.
 #[test]
-fn no_name_gets_around_a_constraint() {
-    let root = Authority::root("root");
+fn name_constraints_cannot_be_bypassed() {
+    let root = Ca::root("root");
     let hosts = || vec![GeneralSubtree::DnsName("partner.org".into())];
     let network = || vec![GeneralSubtree::IpAddress("192.0.2.0/24".parse().unwrap())];
     let mail = || vec![GeneralSubtree::Rfc822Name("partner.org".into())];
-    for (permitted_subtrees, excluded_subtrees, name, is_principal, holds) in [
+    for (permitted_subtrees, excluded_subtrees, name, is_principal, is_valid) in [
         (vec![], hosts(), "a.corp.org", false, true),
         (vec![], hosts(), "a.partner.org", false, false),
         (network(), vec![], "192.0.2.7", false, true),
@@ -135,41 +135,41 @@ fn no_name_gets_around_a_constraint() {
         (network(), vec![], "boss@corp.org", true, true),
     ] {
         let constraints = NameConstraints { permitted_subtrees, excluded_subtrees };
-        let narrow = root.below("narrow", |params| params.name_constraints = Some(constraints));
+        let narrow = root.intermediate("narrow", |params| params.name_constraints = Some(constraints));
         let issued = narrow.issue_with("x", &[name], Key::P256, |params| {
             if is_principal {
-                let kind = PRINCIPAL.iter().unwrap().collect();
+                let kind = UPN_OID.iter().unwrap().collect();
                 params.subject_alt_names = vec![rcgen::SanType::OtherName((kind, name.into()))];
             }
         });
         let chain = [read(&issued.certificate), read(&narrow.certificate)];
         for trusted in [&root, &narrow] {
             let found = trusting(&[trusted]).verify(&chain, CLIENT, NOW).err();
-            assert_eq!(found, (!holds).then_some(Distrust::Constraints), "{name}");
+            assert_eq!(found, (!is_valid).then_some(ChainError::Constraints), "{name}");
         }
     }
 }
 
 #[test]
-fn a_credential_is_a_chain_with_the_key_of_its_first() {
-    let root = Authority::root("root");
-    let middle = root.below("middle", |_| {});
+fn credential_requires_key_of_first_certificate() {
+    let root = Ca::root("root");
+    let middle = root.intermediate("middle", |_| {});
     let (one, two) = (middle.issue("one", &[], Key::Ed25519), middle.issue("two", &[], Key::Ed25519));
     let chain = [&*one.certificate, &middle.certificate, &root.certificate].concat();
     let make = |chain: &str, key: &str| Credential::from_pem(chain.as_bytes(), key.as_bytes());
     let credential = make(&chain, &one.key).unwrap();
-    assert_eq!(credential.chain.len(), 2, "the root stays at home");
-    assert_eq!(make(&chain, &two.key).err(), Some(BadCredential::Mismatch));
-    assert_eq!(make("", &one.key).err(), Some(BadCredential::Certificate));
-    assert_eq!(make(&chain, &one.certificate).err(), Some(BadCredential::Key(BadKey::Absent)));
+    assert_eq!(credential.chain.len(), 2, "the root is dropped");
+    assert_eq!(make(&chain, &two.key).err(), Some(CredentialError::Mismatch));
+    assert_eq!(make("", &one.key).err(), Some(CredentialError::Certificate));
+    assert_eq!(make(&chain, &one.certificate).err(), Some(CredentialError::Key(PrivateKeyError::Absent)));
     let alone = Issued { certificate: root.certificate.clone(), key: one.key };
-    assert_eq!(make(&alone.certificate, &alone.key).err(), Some(BadCredential::Mismatch));
+    assert_eq!(make(&alone.certificate, &alone.key).err(), Some(CredentialError::Mismatch));
 }
 
-/// Cut and changed certificates: an error or another meaning, never a panic, and never a path.
+/// Truncated or corrupted certificates never cause a panic and never validate.
 #[test]
-fn damaged_certificates_break_nothing() {
-    let root = Authority::root("root");
+fn corrupted_certificates_are_rejected() {
+    let root = Ca::root("root");
     let good = read(&root.issue("x", &["a.example.org"], Key::P256).certificate);
     let trusted = trusting(&[&root]);
     let der = good.as_der();

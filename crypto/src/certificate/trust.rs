@@ -1,4 +1,4 @@
-//! Certificate authorities that are trusted, and the path to one of them.
+//! Trusted CAs and certification path validation.
 
 use std::time::Duration;
 
@@ -8,77 +8,76 @@ use webpki::{
     VerifiedPath, anchor_from_trusted_cert,
 };
 
-use super::revocation::Word;
+use super::revocation::RevocationStatus;
 use super::{AlternativeName, Certificate, IssuerId, Malformed, Revocations};
 
 #[derive(Clone, Debug, Default)]
-pub struct Authorities {
+pub struct TrustStore {
     certificates: Vec<Certificate>,
-    /// Of the certificates, in their order.
+    /// One anchor per certificate, in the same order.
     anchors: Vec<TrustAnchor<'static>>,
     revocations: Revocations,
-    strictness: Strictness,
+    policy: RevocationPolicy,
 }
 
-/// Who gets in when no list in date says whether a certificate is revoked. Who is on one never does.
+/// Policy for a certificate that no current CRL covers. A certificate listed on a CRL is always rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Strictness {
-    /// Nobody.
+pub enum RevocationPolicy {
+    /// Reject it.
     Strict,
-    /// Who comes from an authority that has no lists, with a certificate that names none.
+    /// Accept it only if no CRL is expected from its CA and it has no CRL distribution point.
     IfUri,
-    /// Everybody.
+    /// Accept it.
     #[default]
     Relaxed,
 }
 
-/// What a path was made of, from the certificate that was shown to an authority that is trusted: enough to ask later
-/// whether it still holds.
+/// A validated path from the presented certificate to a trusted CA, with enough detail to revalidate it later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificationPath {
-    pub links: Vec<Link>,
-    /// When the first of its certificates expires, in seconds since 1970.
+    pub links: Vec<PathLink>,
+    /// The earliest expiry among its certificates, in Unix seconds.
     pub until: i64,
 }
 
-/// One certificate, as its issuer would revoke it.
+/// One certificate of a path, identified as on a CRL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct PathLink {
     pub issuer: IssuerId,
     pub serial: Vec<u8>,
 }
 
-/// Why a certificate is not believed. For the administrator; a stranger learns none of it.
+/// The reason for rejecting a certificate chain. Reported to the administrator, never to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Distrust {
+pub enum ChainError {
     Malformed,
-    /// No path leads to an authority that is trusted.
+    /// No path leads to a trusted CA.
     UnknownIssuer,
-    /// Out of date, or not valid yet, itself or one on its path.
+    /// A certificate on the path has expired or is not yet valid.
     Validity,
     Revoked,
-    /// Nobody says whether it is revoked: the list of its issuer is missing or out of date.
+    /// The issuer's CRL is missing or expired.
     RevocationUnknown,
-    /// It was issued for something else.
+    /// The key usage or extended key usage does not permit this use.
     Purpose,
-    /// An authority on its path may not vouch for such a name, or for others at all.
+    /// The path violates a name constraint or a basic constraint.
     Constraints,
-    /// A signature on its path is wrong, or of a kind that is not accepted.
+    /// A signature on the path is invalid or uses an unsupported algorithm.
     Signature,
 }
 
-impl Authorities {
-    /// None yet; those that will be are judged by these lists, too.
-    pub fn with(revocations: Revocations) -> Authorities {
-        Authorities { revocations, ..Authorities::default() }
+impl TrustStore {
+    /// Creates an empty trust store that checks certificates against `revocations`.
+    pub fn with_revocations(revocations: Revocations) -> TrustStore {
+        TrustStore { revocations, ..TrustStore::default() }
     }
 
     #[must_use]
-    pub fn strict(self, strictness: Strictness) -> Authorities {
-        Authorities { strictness, ..self }
+    pub fn with_policy(self, policy: RevocationPolicy) -> TrustStore {
+        TrustStore { policy, ..self }
     }
 
-    /// Adds all authorities of a PEM text.
+    /// Adds all CA certificates in a PEM file and returns them.
     pub fn add(&mut self, pem: &[u8]) -> Result<&[Certificate], Malformed> {
         let fresh = Certificate::from_pem(pem)?;
         let anchor = |certificate: &Certificate| {
@@ -96,27 +95,27 @@ impl Authorities {
         &self.certificates
     }
 
-    /// Looks for a path from the first certificate of `chain` over the others to an authority. `purposes`: the extended
-    /// key usages that will do, as numbers of their object identifiers; a certificate without any is good for all.
-    /// `now`: seconds since 1970.
+    /// Builds a path from the first certificate of `chain`, through the others, to a trusted CA. `purposes` lists the
+    /// acceptable extended key usages as OID arcs; a certificate without that extension is valid for any purpose. `now`
+    /// is in Unix seconds.
     pub fn verify(
         &self,
         chain: &[Certificate],
         purposes: &[&[usize]],
         now: u64,
-    ) -> Result<CertificationPath, Distrust> {
+    ) -> Result<CertificationPath, ChainError> {
         let ders: Vec<CertificateDer<'_>> =
             chain.iter().map(|certificate| CertificateDer::from(certificate.as_der())).collect();
-        let (first, others) = ders.split_first().ok_or(Distrust::Malformed)?;
-        let certificate = EndEntityCert::try_from(first).map_err(|error| distrust(&error))?;
-        if !chain[0].signs {
-            return Err(Distrust::Purpose);
+        let (first, others) = ders.split_first().ok_or(ChainError::Malformed)?;
+        let certificate = EndEntityCert::try_from(first).map_err(|error| chain_error(&error))?;
+        if !chain[0].can_sign {
+            return Err(ChainError::Purpose);
         }
-        // Another path may hold where this one does not.
-        let holds = |path: &VerifiedPath<'_>| {
+        // Checked during path building, because another path may pass where this one fails.
+        let check_path = |path: &VerifiedPath<'_>| {
             let steps = self.steps(chain, path)?;
-            no_mail_in_disguise(&chain[0], &steps)?;
-            self.unrevoked(&steps, now)
+            check_upn_constraints(&chain[0], &steps)?;
+            self.check_revocation(&steps, now)
         };
         let path = certificate.verify_for_usage(
             webpki::ALL_VERIFICATION_ALGS,
@@ -125,10 +124,10 @@ impl Authorities {
             UnixTime::since_unix_epoch(Duration::from_secs(now)),
             Purposes(purposes),
             None,
-            Some(&holds),
+            Some(&check_path),
         );
-        let steps = path.and_then(|path| self.steps(chain, &path)).map_err(|error| distrust(&error))?;
-        let link = |step: &Step<'_>| Link {
+        let steps = path.and_then(|path| self.steps(chain, &path)).map_err(|error| chain_error(&error))?;
+        let link = |step: &Step<'_>| PathLink {
             issuer: IssuerId::of(step.issuer),
             serial: step.certificate.serial.clone(),
         };
@@ -136,16 +135,16 @@ impl Authorities {
         Ok(CertificationPath { links: steps.iter().map(link).collect(), until })
     }
 
-    /// Whether a path that was found earlier still holds.
-    pub fn still_hold(&self, path: &CertificationPath, now: u64) -> Result<(), Distrust> {
-        if path.links.iter().any(|link| self.revocations.names(link.issuer, &link.serial)) {
-            return Err(Distrust::Revoked);
+    /// Checks that a previously validated path is still valid.
+    pub fn revalidate(&self, path: &CertificationPath, now: u64) -> Result<(), ChainError> {
+        if path.links.iter().any(|link| self.revocations.is_revoked(link.issuer, &link.serial)) {
+            return Err(ChainError::Revoked);
         }
         if path.until < seconds(now) {
-            return Err(Distrust::Validity);
+            return Err(ChainError::Validity);
         }
-        let trusted = |link: &Link| self.certificates.iter().any(|it| IssuerId::of(it) == link.issuer);
-        path.links.last().is_some_and(trusted).then_some(()).ok_or(Distrust::UnknownIssuer)
+        let trusted = |link: &PathLink| self.certificates.iter().any(|it| IssuerId::of(it) == link.issuer);
+        path.links.last().is_some_and(trusted).then_some(()).ok_or(ChainError::UnknownIssuer)
     }
 
     fn steps<'a>(
@@ -153,25 +152,26 @@ impl Authorities {
         chain: &'a [Certificate],
         path: &VerifiedPath<'_>,
     ) -> Result<Vec<Step<'a>>, Error> {
-        let between = path
+        let intermediates = path
             .intermediate_certificates()
             .map(|it| chain.iter().find(|certificate| certificate.as_der() == &*it.der()));
         let anchor = self.anchors.iter().position(|anchor| anchor == path.anchor());
-        let all =
-            std::iter::once(chain.first()).chain(between).chain([anchor.map(|at| &self.certificates[at])]);
+        let all = std::iter::once(chain.first())
+            .chain(intermediates)
+            .chain([anchor.map(|at| &self.certificates[at])]);
         let all: Vec<&Certificate> = all.collect::<Option<_>>().ok_or(Error::UnknownIssuer)?;
         Ok(all.windows(2).map(|pair| Step { certificate: pair[0], issuer: pair[1] }).collect())
     }
 
-    fn unrevoked(&self, steps: &[Step<'_>], now: u64) -> Result<(), Error> {
+    fn check_revocation(&self, steps: &[Step<'_>], now: u64) -> Result<(), Error> {
         for Step { certificate, issuer } in steps {
-            match self.revocations.say_of(IssuerId::of(issuer), certificate, seconds(now)) {
-                Word::Good => {}
-                Word::Revoked => return Err(Error::CertRevoked),
-                Word::Nothing { expected } => match self.strictness {
-                    Strictness::Strict => return Err(Error::UnknownRevocationStatus),
-                    Strictness::IfUri if expected => return Err(Error::UnknownRevocationStatus),
-                    Strictness::IfUri | Strictness::Relaxed => {}
+            match self.revocations.status(IssuerId::of(issuer), certificate, seconds(now)) {
+                RevocationStatus::Good => {}
+                RevocationStatus::Revoked => return Err(Error::CertRevoked),
+                RevocationStatus::Unknown { expected } => match self.policy {
+                    RevocationPolicy::Strict => return Err(Error::UnknownRevocationStatus),
+                    RevocationPolicy::IfUri if expected => return Err(Error::UnknownRevocationStatus),
+                    RevocationPolicy::IfUri | RevocationPolicy::Relaxed => {}
                 },
             }
         }
@@ -179,16 +179,16 @@ impl Authorities {
     }
 }
 
-/// A certificate of a path, and that of who has issued it.
+/// A certificate on a path, with its issuer.
 struct Step<'a> {
     certificate: &'a Certificate,
     issuer: &'a Certificate,
 }
 
-/// A principal name counts as a mail address here, and `webpki` does not know that: it must be no way around constraints.
-fn no_mail_in_disguise(certificate: &Certificate, steps: &[Step<'_>]) -> Result<(), Error> {
+/// Prevents a UPN from bypassing email name constraints: pontoon treats a UPN as an email address, `webpki` does not.
+fn check_upn_constraints(certificate: &Certificate, steps: &[Step<'_>]) -> Result<(), Error> {
     let has_principal = certificate.names.iter().any(|name| matches!(name, AlternativeName::Principal(_)));
-    match has_principal && steps.iter().any(|step| step.issuer.constrains_mail) {
+    match has_principal && steps.iter().any(|step| step.issuer.constrains_email) {
         true => Err(Error::NameConstraintViolation),
         false => Ok(()),
     }
@@ -212,38 +212,38 @@ impl ExtendedKeyUsageValidator for Purposes<'_> {
     }
 }
 
-fn distrust(error: &Error) -> Distrust {
+fn chain_error(error: &Error) -> ChainError {
     match error {
         Error::CertExpired { .. } | Error::CertNotValidYet { .. } | Error::InvalidCertValidity => {
-            Distrust::Validity
+            ChainError::Validity
         }
-        Error::CertRevoked => Distrust::Revoked,
-        Error::UnknownRevocationStatus => Distrust::RevocationUnknown,
-        Error::UnknownIssuer => Distrust::UnknownIssuer,
-        Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => Distrust::Purpose,
+        Error::CertRevoked => ChainError::Revoked,
+        Error::UnknownRevocationStatus => ChainError::RevocationUnknown,
+        Error::UnknownIssuer => ChainError::UnknownIssuer,
+        Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => ChainError::Purpose,
         Error::NameConstraintViolation
         | Error::PathLenConstraintViolated
         | Error::CaUsedAsEndEntity
-        | Error::EndEntityUsedAsCa => Distrust::Constraints,
+        | Error::EndEntityUsedAsCa => ChainError::Constraints,
         Error::InvalidSignatureForPublicKey
         | Error::SignatureAlgorithmMismatch
         | Error::UnsupportedSignatureAlgorithmContext(_)
-        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => Distrust::Signature,
-        _ => Distrust::Malformed,
+        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => ChainError::Signature,
+        _ => ChainError::Malformed,
     }
 }
 
-impl Distrust {
+impl ChainError {
     pub fn text(self) -> &'static str {
         match self {
-            Distrust::Malformed => "a certificate that cannot be read",
-            Distrust::UnknownIssuer => "a certificate of an authority that is not trusted",
-            Distrust::Validity => "a certificate that has expired, or is not valid yet",
-            Distrust::Revoked => "a revoked certificate",
-            Distrust::RevocationUnknown => "a certificate that no valid revocation list covers",
-            Distrust::Purpose => "a certificate for another purpose",
-            Distrust::Constraints => "a certificate that its authority may not issue",
-            Distrust::Signature => "a certificate with a signature that is not accepted",
+            ChainError::Malformed => "a malformed certificate",
+            ChainError::UnknownIssuer => "a certificate from an untrusted CA",
+            ChainError::Validity => "a certificate that has expired or is not yet valid",
+            ChainError::Revoked => "a revoked certificate",
+            ChainError::RevocationUnknown => "a certificate that no current CRL covers",
+            ChainError::Purpose => "a certificate for another purpose",
+            ChainError::Constraints => "a certificate that violates its CA's constraints",
+            ChainError::Signature => "a certificate with an invalid or unsupported signature",
         }
     }
 }

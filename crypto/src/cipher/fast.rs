@@ -1,7 +1,7 @@
-//! The packet path: aws-lc, in place, without an allocation per packet. Measured at 1,400 octets (DESIGN, section
-//! 9): 303 ns for AES-GCM against 1,035 ns of the reference stack.
+//! The datapath's cipher backend: aws-lc, in place, without per-packet allocation. AES-GCM on 1,400 bytes takes 303 ns,
+//! against 1,035 ns with the reference backend.
 //!
-//! Its contexts wipe their keys when they are freed.
+//! The aws-lc contexts zeroize their keys when freed.
 
 use aws_lc_rs::cipher::{
     AES_128, AES_256, DecryptingKey, DecryptionContext, EncryptingKey, EncryptionContext, UnboundCipherKey,
@@ -9,11 +9,11 @@ use aws_lc_rs::cipher::{
 use aws_lc_rs::iv::FixedLength;
 use aws_lc_rs::{aead, hmac};
 
-use super::stack::{CbcIv, Mac, Nonce, Refused, Tag};
+use super::stack::{CbcIv, Mac, Nonce, Tag, TagMismatch};
 use super::{Cipher, Integ};
 
-const KEY: &str = "the length of the key was checked";
-const BLOCKS: &str = "the lengths of the buffers were checked";
+const KEY_CHECKED: &str = "the length of the key was checked";
+const LENGTHS_CHECKED: &str = "the lengths of the buffers were checked";
 
 pub(super) struct Aead(aead::LessSafeKey);
 
@@ -23,21 +23,22 @@ impl Aead {
             Cipher::AesGcm128 => &aead::AES_128_GCM,
             Cipher::AesGcm256 => &aead::AES_256_GCM,
             Cipher::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
-            Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is no AEAD"),
+            Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
         };
-        Aead(aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, key).expect(KEY)))
+        Aead(aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, key).expect(KEY_CHECKED)))
     }
 
     #[inline]
     pub(super) fn seal(&self, nonce: Nonce, aad: &[u8], in_out: &mut [u8]) -> Tag {
         let nonce = aead::Nonce::assume_unique_for_key(nonce);
-        let sealed = self.0.seal_in_place_separate_tag(nonce, aead::Aad::from(aad), in_out).expect(BLOCKS);
+        let sealed =
+            self.0.seal_in_place_separate_tag(nonce, aead::Aad::from(aad), in_out).expect(LENGTHS_CHECKED);
         let mut tag = [0; 16];
         tag.copy_from_slice(sealed.as_ref());
         tag
     }
 
-    /// Reads the plaintext where it is: saves a pass over the packet.
+    /// Seals out of place, which saves one copy of the packet.
     #[inline]
     pub(super) fn seal_from(
         &self,
@@ -51,16 +52,22 @@ impl Aead {
         let (text, trailer_and_tag) = out.split_at_mut(plaintext.len());
         self.0
             .seal_out_of_place_scatter(nonce, aead::Aad::from(aad), plaintext, text, trailer, trailer_and_tag)
-            .expect(BLOCKS);
+            .expect(LENGTHS_CHECKED);
     }
 
     #[inline]
-    pub(super) fn open(&self, nonce: Nonce, aad: &[u8], in_out: &mut [u8], tag: &Tag) -> Result<(), Refused> {
+    pub(super) fn open(
+        &self,
+        nonce: Nonce,
+        aad: &[u8],
+        in_out: &mut [u8],
+        tag: &Tag,
+    ) -> Result<(), TagMismatch> {
         let nonce = aead::Nonce::assume_unique_for_key(nonce);
         self.0
             .open_in_place_separate_tag(nonce, aead::Aad::from(aad), tag, in_out)
             .map(|_| ())
-            .map_err(|_| Refused)
+            .map_err(|_| TagMismatch)
     }
 }
 
@@ -68,12 +75,12 @@ pub(super) struct CbcEncrypt(EncryptingKey);
 
 impl CbcEncrypt {
     pub(super) fn new(key: &[u8]) -> CbcEncrypt {
-        CbcEncrypt(EncryptingKey::cbc(unbound(key)).expect(KEY))
+        CbcEncrypt(EncryptingKey::cbc(unbound(key)).expect(KEY_CHECKED))
     }
 
     pub(super) fn encrypt(&self, iv: CbcIv, in_out: &mut [u8]) {
         let context = EncryptionContext::Iv128(FixedLength::from(iv));
-        self.0.less_safe_encrypt(in_out, context).expect(BLOCKS);
+        self.0.less_safe_encrypt(in_out, context).expect(LENGTHS_CHECKED);
     }
 }
 
@@ -81,18 +88,18 @@ pub(super) struct CbcDecrypt(DecryptingKey);
 
 impl CbcDecrypt {
     pub(super) fn new(key: &[u8]) -> CbcDecrypt {
-        CbcDecrypt(DecryptingKey::cbc(unbound(key)).expect(KEY))
+        CbcDecrypt(DecryptingKey::cbc(unbound(key)).expect(KEY_CHECKED))
     }
 
     pub(super) fn decrypt(&self, iv: CbcIv, in_out: &mut [u8]) {
         let context = DecryptionContext::Iv128(FixedLength::from(iv));
-        self.0.decrypt(in_out, context).expect(BLOCKS);
+        self.0.decrypt(in_out, context).expect(LENGTHS_CHECKED);
     }
 }
 
 fn unbound(key: &[u8]) -> UnboundCipherKey {
     let algorithm = if key.len() == 16 { &AES_128 } else { &AES_256 };
-    UnboundCipherKey::new(algorithm, key).expect(KEY)
+    UnboundCipherKey::new(algorithm, key).expect(KEY_CHECKED)
 }
 
 pub(super) struct Hmac(hmac::Key);

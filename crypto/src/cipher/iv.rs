@@ -1,28 +1,29 @@
 //! The IV of an AEAD: `epoch (24 bit) | counter (40 bit)`.
 //!
-//! The only source of nonces for sealing. The epoch is new at every change of owner and at every restart of an
-//! actor, the counter starts at 0 and only goes up; so two senders never share an IV under one key, even if all
-//! other fences failed (DESIGN, section 5). It is neither `Clone` nor `Copy`: a copy would repeat.
+//! This is the only source of nonces for sealing. The epoch changes with every change of owner and every actor restart,
+//! and the counter starts at 0 and only increases. Two senders therefore never share an IV under one key, even if all
+//! other fencing fails (docs/security.md). `EpochIv` is neither `Clone` nor `Copy`, because a copy would repeat IVs.
 //!
-//! A key whose epochs may have been used before, in a history that a restored log has lost, takes random IVs instead.
+//! After a restore from backup, a key's epochs may already have been used in the lost history. Such a key uses random
+//! IVs instead.
 
 use crate::rng::{Rng, SeededRng};
 
-/// What the next IV is.
+/// The IV generator of one key.
 #[derive(Debug)]
 pub(super) struct EpochIv {
     epoch: u32,
-    /// Of the next IV; `COUNTER_END` when there is none.
+    /// The counter of the next IV; `COUNTER_END` when exhausted.
     counter: u64,
-    /// Where IVs come from instead; the counter then only limits their number.
+    /// The source of random IVs, if enabled. The counter then only limits their number.
     random: Option<Box<SeededRng>>,
 }
 
-/// The epochs and counters that fit.
+/// Exclusive upper bounds of the epoch and the counter.
 const EPOCH_END: u32 = 1 << 24;
 pub(super) const COUNTER_END: u64 = 1 << 40;
 
-/// Among so many random IVs, two are equal with a probability of about 2^-29.
+/// The limit on random IVs. It keeps the collision probability at about 2^-29.
 const RANDOM_END: u64 = 1 << 18;
 
 impl EpochIv {
@@ -32,12 +33,12 @@ impl EpochIv {
         (epoch < EPOCH_END).then_some(EpochIv { epoch, counter: 0, random: None })
     }
 
-    /// All further IVs are 64 random bits.
+    /// Makes all further IVs 64 random bits.
     pub(super) fn randomize(&mut self, rng: &mut dyn Rng) {
         self.random = Some(Box::new(SeededRng::from_rng(rng)));
     }
 
-    /// An IV that this value never gave before; `None` when the counter has reached its end, from then on for good.
+    /// Returns a fresh IV, or `None` permanently once the counter is exhausted.
     //= AL-3
     pub(super) fn take(&mut self) -> Option<[u8; 8]> {
         if self.counter == COUNTER_END {
@@ -52,15 +53,15 @@ impl EpochIv {
         Some(iv.to_be_bytes())
     }
 
-    /// How many were taken.
+    /// Returns the number of IVs used.
     pub(super) fn taken(&self) -> u64 {
         self.counter
     }
 
-    /// As if so many had been taken: nobody can take 2^40 in a test.
+    /// Advances the counter, because a test cannot consume 2^40 IVs.
     #[cfg(test)]
     pub(super) fn skip_to(&mut self, counter: u64) {
-        assert!(counter >= self.counter, "the counter never steps back");
+        assert!(counter >= self.counter, "the counter must not decrease");
         self.counter = counter;
     }
 }
@@ -83,7 +84,7 @@ mod tests {
 
     //= test AL-2
     #[test]
-    fn an_epoch_of_25_bits_is_refused() {
+    fn epoch_over_24_bits_is_rejected() {
         assert!(EpochIv::new(EPOCH_END - 1).is_some());
         assert!(EpochIv::new(EPOCH_END).is_none());
         assert!(EpochIv::new(u32::MAX).is_none());
@@ -91,7 +92,7 @@ mod tests {
 
     //= test AL-3
     #[test]
-    fn the_counter_ends_before_it_would_repeat() {
+    fn counter_is_exhausted_instead_of_wrapping() {
         let mut iv = EpochIv::new(7).unwrap();
         iv.skip_to(COUNTER_END - 2);
         assert_eq!(iv.take(), Some([0, 0, 7, 0xff, 0xff, 0xff, 0xff, 0xfe]));

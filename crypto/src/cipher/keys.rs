@@ -1,8 +1,8 @@
-//! `SealKey` and `OpenKey`: a protection with its keys, one direction of one SA.
+//! `SealKey` and `OpenKey`: a `Protection` with the keys for one direction of one SA.
 //!
-//! A `SealKey` owns the epoch and counter of its IVs, so nobody can seal twice under one nonce: it cannot be
-//! cloned, and whoever makes a second one for the same keys needs another epoch. With CBC the IV is random, from a
-//! generator of its own; the counter then only counts, and limits how much is sealed under one key.
+//! A `SealKey` owns the epoch and counter of its IVs, which prevents nonce reuse: it cannot be cloned, and a second one
+//! for the same keys needs a different epoch. With CBC the IV comes from a dedicated random generator, and the counter
+//! only limits the number of messages per key.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::{AEAD_ICV_LEN, AEAD_IV_LEN, AES_BLOCK_LEN, Protection, SALT_LEN};
 use crate::hash::ct_eq;
 use crate::rng::{Rng, SeededRng};
 
-/// The length of the ESP header, into which the high half of an ESN goes: SPI | sequence number.
+/// The length of the ESP header (SPI | sequence number). The AAD inserts the high half of an ESN between the two.
 const ESP_HEADER_LEN: usize = 8;
 
 /// Seals messages of one direction of one SA.
@@ -38,38 +38,39 @@ enum Opener {
     Cbc { cbc: CbcDecrypt, hmac: Hmac },
 }
 
-/// Why keys were refused.
+/// An error from constructing a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyError {
-    /// The key material has not the length that the protection needs.
+    /// The key material has the wrong length for the `Protection`.
     Length,
-    /// The epoch does not fit into the 24 bits that an IV has for it.
+    /// The epoch does not fit in the IV's 24-bit epoch field.
     Epoch,
 }
 
-/// Why nothing was sealed. The message may have been overwritten.
+/// An error from sealing. The message may have been overwritten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SealError {
-    /// The buffer does not hold header, IV, whole blocks and ICV; or an ESN with a header that is not ESP's.
+    /// The buffer does not hold header, IV, whole blocks and ICV, or an ESN was given with a non-ESP header.
     Layout,
-    /// Every IV of this epoch is used up. Only a new key or epoch helps.
+    /// The IVs of this epoch are exhausted. A new key or epoch is required.
     Exhausted,
 }
 
-/// Why nothing was opened. The message is garbage then.
+/// An error from opening. The message contents are unspecified afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenError {
-    /// Too short, no whole blocks, or an ESN with a header that is not ESP's.
+    /// The message is too short or not block-aligned, or an ESN was given with a non-ESP header.
     Layout,
     /// The ICV is wrong.
     Integrity,
 }
 
 impl SealKey {
-    /// How many messages one key and epoch can seal at most.
+    /// The maximum number of messages per key and epoch.
     pub const LIMIT: u64 = COUNTER_END;
 
-    /// `encr` and `integ` as long as `Protection` says. `epoch`: never used before with these keys, below 2^24.
+    /// Creates a key. `encr` and `integ` must have the lengths that `protection` requires. `epoch` must be below 2^24
+    /// and never used before with these keys.
     pub fn new(
         protection: Protection,
         encr: &[u8],
@@ -80,7 +81,7 @@ impl SealKey {
         SealKey::with_stack(Stack::Fast, protection, encr, integ, epoch, rng)
     }
 
-    /// The same over the reference stack: for IKE SK.
+    /// Like `new`, but uses the reference backend. For IKE SK payloads.
     pub fn reference(
         protection: Protection,
         encr: &[u8],
@@ -91,7 +92,8 @@ impl SealKey {
         SealKey::with_stack(Stack::Reference, protection, encr, integ, epoch, rng)
     }
 
-    /// The same key with random IVs, for keys whose epochs may have been used before. It seals at most 2^18 messages.
+    /// Switches to random IVs, for keys whose epochs may have been used before. The key then seals at most 2^18
+    /// messages.
     #[must_use]
     pub fn with_random_ivs(mut self, rng: &mut dyn Rng) -> SealKey {
         self.ivs.randomize(rng);
@@ -102,7 +104,7 @@ impl SealKey {
         self.protection
     }
 
-    /// How many messages were sealed.
+    /// Returns the number of messages sealed.
     pub fn sealed(&self) -> u64 {
         self.ivs.taken()
     }
@@ -137,8 +139,8 @@ impl SealKey {
         Ok(())
     }
 
-    /// As `seal`, with the plaintext elsewhere: `out` is header | room for the IV, `plaintext`, `trailer` and the
-    /// ICV, exactly. For an AEAD the plaintext is read only once.
+    /// Like `seal`, but out of place: `out` is the header followed by exactly enough room for the IV, `plaintext`,
+    /// `trailer` and the ICV. An AEAD reads the plaintext only once.
     pub fn seal_from(
         &mut self,
         esn_high: Option<u32>,
@@ -160,9 +162,9 @@ impl SealKey {
                 Ok(())
             }
             Sealer::Cbc { .. } => {
-                let (text, behind) = parts.body.split_at_mut(plaintext.len());
+                let (text, rest) = parts.body.split_at_mut(plaintext.len());
                 text.copy_from_slice(plaintext);
-                behind[..trailer.len()].copy_from_slice(trailer);
+                rest[..trailer.len()].copy_from_slice(trailer);
                 self.seal(esn_high, out, header)
             }
         }
@@ -176,7 +178,7 @@ impl SealKey {
         epoch: u32,
         rng: &mut dyn Rng,
     ) -> Result<SealKey, KeyError> {
-        let material = Material::cut(protection, encr, integ)?;
+        let material = Material::split(protection, encr, integ)?;
         let ivs = EpochIv::new(epoch).ok_or(KeyError::Epoch)?;
         let sealer = match protection.integ {
             None => {
@@ -193,12 +195,12 @@ impl SealKey {
 }
 
 impl OpenKey {
-    /// `encr` and `integ` as long as `Protection` says.
+    /// Creates a key. `encr` and `integ` must have the lengths that `protection` requires.
     pub fn new(protection: Protection, encr: &[u8], integ: &[u8]) -> Result<OpenKey, KeyError> {
         OpenKey::with_stack(Stack::Fast, protection, encr, integ)
     }
 
-    /// The same over the reference stack: for IKE SK.
+    /// Like `new`, but uses the reference backend. For IKE SK payloads.
     pub fn reference(protection: Protection, encr: &[u8], integ: &[u8]) -> Result<OpenKey, KeyError> {
         OpenKey::with_stack(Stack::Reference, protection, encr, integ)
     }
@@ -207,8 +209,8 @@ impl OpenKey {
         self.protection
     }
 
-    /// Verifies and decrypts in place; returns the plaintext with its padding. Nothing of the plaintext is usable
-    /// before its ICV was found right; after an error `message` is garbage.
+    /// Verifies and decrypts in place, and returns the plaintext with its padding. No plaintext is returned unless the
+    /// ICV is valid; after an error the contents of `message` are unspecified.
     //= ES-3
     pub fn open<'a>(
         &self,
@@ -217,7 +219,7 @@ impl OpenKey {
         header: usize,
     ) -> Result<&'a mut [u8], OpenError> {
         if let Opener::Cbc { hmac, .. } = &self.opener {
-            // Encrypt-then-MAC: the ciphertext is looked at only once it is authentic.
+            // Encrypt-then-MAC: authenticate the ciphertext before decrypting it.
             //= ES-6
             verify_tail(hmac, self.protection, esn_high, message)?;
         }
@@ -246,7 +248,7 @@ impl OpenKey {
         encr: &[u8],
         integ: &[u8],
     ) -> Result<OpenKey, KeyError> {
-        let material = Material::cut(protection, encr, integ)?;
+        let material = Material::split(protection, encr, integ)?;
         let opener = match protection.integ {
             None => {
                 Opener::Aead { aead: Aead::new(stack, protection.cipher, material.key), salt: material.salt }
@@ -260,25 +262,25 @@ impl OpenKey {
     }
 }
 
-/// Key material of the right length, taken apart.
+/// Length-checked key material, split into key and salt.
 struct Material<'a> {
     key: &'a [u8],
     salt: [u8; SALT_LEN],
 }
 
 impl<'a> Material<'a> {
-    fn cut(protection: Protection, encr: &'a [u8], integ: &[u8]) -> Result<Material<'a>, KeyError> {
+    fn split(protection: Protection, encr: &'a [u8], integ: &[u8]) -> Result<Material<'a>, KeyError> {
         if encr.len() != protection.encr_key_len() || integ.len() != protection.integ_key_len() {
             return Err(KeyError::Length);
         }
-        let (key, behind) = encr.split_at(protection.cipher.key_len());
+        let (key, rest) = encr.split_at(protection.cipher.key_len());
         let mut salt = [0; SALT_LEN];
-        salt[..behind.len()].copy_from_slice(behind);
+        salt[..rest.len()].copy_from_slice(rest);
         Ok(Material { key, salt })
     }
 }
 
-/// A message taken apart.
+/// A message split into its fields.
 pub(super) struct Parts<'a> {
     pub header: &'a [u8],
     pub iv: &'a mut [u8],
@@ -288,7 +290,7 @@ pub(super) struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// `None` when the message cannot be one of this protection.
+    /// Returns `None` if the message layout is invalid for `protection`.
     pub fn split(
         protection: Protection,
         esn_high: Option<u32>,
@@ -313,7 +315,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// What an AEAD authenticates beside the ciphertext: the header as it is, or SPI | high | low with an ESN.
+/// The additional authenticated data: the header, or SPI | high | low with an ESN.
 enum Aad<'a> {
     Header(&'a [u8]),
     Extended([u8; ESP_HEADER_LEN + 4]),
@@ -350,11 +352,11 @@ pub(super) fn nonce(salt: [u8; SALT_LEN], iv: [u8; AEAD_IV_LEN]) -> Nonce {
     nonce
 }
 
-/// HMAC over all before the ICV, and the high half of an ESN behind it.
+/// Writes the ICV: the HMAC of everything before it, followed by the high half of the ESN, if any.
 //= ES-5
 fn mac_into_tail(hmac: &Hmac, protection: Protection, esn_high: Option<u32>, message: &mut [u8]) {
     let (authentic, icv) = message.split_at_mut(message.len() - protection.icv_len());
-    let mac = with_high(hmac, authentic, esn_high);
+    let mac = hmac_with_esn(hmac, authentic, esn_high);
     icv.copy_from_slice(&mac[..protection.icv_len()]);
 }
 
@@ -367,12 +369,12 @@ fn verify_tail(
 ) -> Result<(), OpenError> {
     let authentic = message.len().checked_sub(protection.icv_len()).ok_or(OpenError::Layout)?;
     let (authentic, icv) = message.split_at(authentic);
-    let mac = with_high(hmac, authentic, esn_high);
+    let mac = hmac_with_esn(hmac, authentic, esn_high);
     //= ES-6
     if ct_eq(&mac[..protection.icv_len()], icv) { Ok(()) } else { Err(OpenError::Integrity) }
 }
 
-fn with_high(hmac: &Hmac, authentic: &[u8], esn_high: Option<u32>) -> [u8; 64] {
+fn hmac_with_esn(hmac: &Hmac, authentic: &[u8], esn_high: Option<u32>) -> [u8; 64] {
     match esn_high {
         None => hmac.sign(authentic, &[]),
         Some(high) => hmac.sign(authentic, &high.to_be_bytes()),
@@ -381,7 +383,7 @@ fn with_high(hmac: &Hmac, authentic: &[u8], esn_high: Option<u32>) -> [u8; 64] {
 
 #[cfg(test)]
 impl SealKey {
-    /// As if so many messages had been sealed.
+    /// Advances the IV counter to `counter`.
     pub(super) fn skip_to(&mut self, counter: u64) {
         self.ivs.skip_to(counter);
     }
@@ -402,8 +404,8 @@ impl fmt::Debug for OpenKey {
 impl fmt::Display for KeyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            KeyError::Length => "key material of the wrong length",
-            KeyError::Epoch => "an epoch of more than 24 bits",
+            KeyError::Length => "key material has the wrong length",
+            KeyError::Epoch => "epoch exceeds 24 bits",
         })
     }
 }
@@ -411,8 +413,8 @@ impl fmt::Display for KeyError {
 impl fmt::Display for SealError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            SealError::Layout => "the buffer does not fit the protection",
-            SealError::Exhausted => "every IV of this key and epoch is used up",
+            SealError::Layout => "buffer layout does not match the cipher",
+            SealError::Exhausted => "IVs exhausted for this key and epoch",
         })
     }
 }
@@ -420,8 +422,8 @@ impl fmt::Display for SealError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            OpenError::Layout => "too short or of a wrong length",
-            OpenError::Integrity => "the integrity check value is wrong",
+            OpenError::Layout => "invalid message length",
+            OpenError::Integrity => "integrity check failed",
         })
     }
 }

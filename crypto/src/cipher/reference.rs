@@ -1,5 +1,5 @@
-//! The reference stack: the RustCrypto crates, portable code in Rust. Serves IKE's encrypted payloads, where speed
-//! does not count, and checks `fast` in tests.
+//! The reference backend: the portable RustCrypto crates. Used for IKE Encrypted payloads, where speed does not matter,
+//! and to cross-check `fast` in tests.
 
 use aes::{Aes128, Aes256};
 use aes_gcm::aead::{AeadInOut, KeyInit};
@@ -9,11 +9,11 @@ use chacha20poly1305::ChaCha20Poly1305;
 use sha1::Sha1;
 use sha2::{Sha256, Sha384, Sha512};
 
-use super::stack::{CbcIv, Mac, Nonce, Refused, Tag};
+use super::stack::{CbcIv, Mac, Nonce, Tag, TagMismatch};
 use super::{AES_BLOCK_LEN, Cipher, Integ};
 
-const KEY: &str = "the length of the key was checked";
-const SHORT: &str = "a packet is far shorter than the limit of its cipher";
+const KEY_CHECKED: &str = "the length of the key was checked";
+const WITHIN_LIMIT: &str = "a packet is far shorter than the limit of its cipher";
 
 pub(super) enum Aead {
     Aes128(Aes128Gcm),
@@ -24,10 +24,12 @@ pub(super) enum Aead {
 impl Aead {
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Aead {
         match cipher {
-            Cipher::AesGcm128 => Aead::Aes128(Aes128Gcm::new_from_slice(key).expect(KEY)),
-            Cipher::AesGcm256 => Aead::Aes256(Aes256Gcm::new_from_slice(key).expect(KEY)),
-            Cipher::ChaCha20Poly1305 => Aead::ChaCha20(ChaCha20Poly1305::new_from_slice(key).expect(KEY)),
-            Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is no AEAD"),
+            Cipher::AesGcm128 => Aead::Aes128(Aes128Gcm::new_from_slice(key).expect(KEY_CHECKED)),
+            Cipher::AesGcm256 => Aead::Aes256(Aes256Gcm::new_from_slice(key).expect(KEY_CHECKED)),
+            Cipher::ChaCha20Poly1305 => {
+                Aead::ChaCha20(ChaCha20Poly1305::new_from_slice(key).expect(KEY_CHECKED))
+            }
+            Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
         }
     }
 
@@ -38,18 +40,24 @@ impl Aead {
             Aead::Aes256(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
             Aead::ChaCha20(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
         }
-        .expect(SHORT)
+        .expect(WITHIN_LIMIT)
         .into()
     }
 
-    pub(super) fn open(&self, nonce: Nonce, aad: &[u8], in_out: &mut [u8], tag: &Tag) -> Result<(), Refused> {
+    pub(super) fn open(
+        &self,
+        nonce: Nonce,
+        aad: &[u8],
+        in_out: &mut [u8],
+        tag: &Tag,
+    ) -> Result<(), TagMismatch> {
         let (nonce, tag) = (&nonce.into(), &(*tag).into());
         match self {
             Aead::Aes128(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
             Aead::Aes256(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
             Aead::ChaCha20(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
         }
-        .map_err(|_| Refused)
+        .map_err(|_| TagMismatch)
     }
 }
 
@@ -61,8 +69,8 @@ pub(super) enum CbcEncrypt {
 impl CbcEncrypt {
     pub(super) fn new(key: &[u8]) -> CbcEncrypt {
         match key.len() {
-            16 => CbcEncrypt::Aes128(Aes128::new_from_slice(key).expect(KEY)),
-            _ => CbcEncrypt::Aes256(Aes256::new_from_slice(key).expect(KEY)),
+            16 => CbcEncrypt::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
+            _ => CbcEncrypt::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
 
@@ -87,8 +95,8 @@ pub(super) enum CbcDecrypt {
 impl CbcDecrypt {
     pub(super) fn new(key: &[u8]) -> CbcDecrypt {
         match key.len() {
-            16 => CbcDecrypt::Aes128(Aes128::new_from_slice(key).expect(KEY)),
-            _ => CbcDecrypt::Aes256(Aes256::new_from_slice(key).expect(KEY)),
+            16 => CbcDecrypt::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
+            _ => CbcDecrypt::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
 
@@ -120,10 +128,10 @@ pub(super) enum Hmac {
 impl Hmac {
     pub(super) fn new(integ: Integ, key: &[u8]) -> Hmac {
         match integ {
-            Integ::HmacSha256_128 => Hmac::Sha256(hmac::Hmac::new_from_slice(key).expect(KEY)),
-            Integ::HmacSha384_192 => Hmac::Sha384(hmac::Hmac::new_from_slice(key).expect(KEY)),
-            Integ::HmacSha512_256 => Hmac::Sha512(hmac::Hmac::new_from_slice(key).expect(KEY)),
-            Integ::HmacSha1_96 => Hmac::Sha1(hmac::Hmac::new_from_slice(key).expect(KEY)),
+            Integ::HmacSha256_128 => Hmac::Sha256(hmac::Hmac::new_from_slice(key).expect(KEY_CHECKED)),
+            Integ::HmacSha384_192 => Hmac::Sha384(hmac::Hmac::new_from_slice(key).expect(KEY_CHECKED)),
+            Integ::HmacSha512_256 => Hmac::Sha512(hmac::Hmac::new_from_slice(key).expect(KEY_CHECKED)),
+            Integ::HmacSha1_96 => Hmac::Sha1(hmac::Hmac::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
 

@@ -1,14 +1,14 @@
-//! Sealing by several threads under one key: datagrams between nodes.
+//! Multi-threaded sealing under one key, for datagrams between nodes.
 //!
 //! ```text
-//!   SharedSealKey ── batch(n) ──> Batch: n numbers that nobody else has ── seal ──> header | number (8) | text | ICV
+//!   SharedSealKey ── batch(n) ──> Batch: n reserved numbers ── seal ──> header | number (8) | text | ICV
 //! ```
 //!
-//! The numbers are one counter for all threads, and a batch takes a stretch of it with one addition. A batch cannot be
-//! copied and belongs to its key, so no number serves twice; what a batch does not use is skipped. As with a `SealKey`
-//! nobody outside of this module chooses a nonce.
+//! All threads share one counter, and a batch reserves a range of it with one atomic addition. A batch cannot be copied
+//! and is tied to its key, so no number is used twice; unused numbers are skipped. As with `SealKey`, callers cannot
+//! choose a nonce.
 //!
-//! Both ends derive key and salt from one secret that is exported for this alone, per direction.
+//! Both ends derive key and salt from a secret that is exported for this purpose only, one per direction.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,10 +21,10 @@ use crate::prf::Prf;
 
 const PROTECTION: Protection = Protection { cipher: Cipher::AesGcm256, integ: None };
 
-/// Numbers start at 1, and this many are never reached: 2^63 datagrams.
+/// The exclusive upper bound on numbers, which start at 1. In practice it is never reached.
 const NUMBERS_END: u64 = 1 << 63;
 
-/// Octets that a sealed message is longer than its header and text.
+/// The bytes that sealing adds to header and text.
 pub const SHARED_OVERHEAD: usize = super::AEAD_IV_LEN + super::AEAD_ICV_LEN;
 
 /// Seals one direction of a session, from any thread.
@@ -34,7 +34,7 @@ pub struct SharedSealKey {
     next: AtomicU64,
 }
 
-/// A stretch of numbers, to seal with.
+/// A reserved range of numbers for sealing.
 pub struct Batch<'a> {
     key: &'a SharedSealKey,
     next: u64,
@@ -42,7 +42,7 @@ pub struct Batch<'a> {
 }
 
 impl SharedSealKey {
-    /// `secret`: of one direction of one session, and made a key only once.
+    /// `secret` must be specific to one direction of one session, and must be used to create only one key.
     pub fn new(secret: &Secret) -> SharedSealKey {
         let material = derive(secret);
         let (key, salt_octets) = material.as_bytes().split_at(PROTECTION.cipher.key_len());
@@ -51,7 +51,7 @@ impl SharedSealKey {
         SharedSealKey { aead: Aead::new(Stack::Fast, PROTECTION.cipher, key), salt, next: AtomicU64::new(1) }
     }
 
-    /// Takes the next `count` numbers.
+    /// Reserves the next `count` numbers.
     pub fn batch(&self, count: u32) -> Batch<'_> {
         let next = self.next.fetch_add(count.into(), Ordering::Relaxed);
         Batch { key: self, next, end: next + u64::from(count) }
@@ -59,8 +59,8 @@ impl SharedSealKey {
 }
 
 impl Batch<'_> {
-    /// How many more it can seal.
-    pub fn left(&self) -> u64 {
+    /// Returns the number of messages that the batch can still seal.
+    pub fn remaining(&self) -> u64 {
         self.end - self.next
     }
 
@@ -81,11 +81,11 @@ impl Batch<'_> {
 }
 
 impl OpenKey {
-    /// Opens what a `SharedSealKey` of the same secret has sealed. The number stands in the message, right behind the
-    /// header; to refuse what comes twice is the caller's part.
+    /// Creates the key that opens messages from a `SharedSealKey` with the same secret. The number follows the header
+    /// in each message; the caller must reject replays.
     pub fn shared(secret: &Secret) -> OpenKey {
         let material = derive(secret);
-        OpenKey::new(PROTECTION, material.as_bytes(), &[]).expect("the derived length is the protection's")
+        OpenKey::new(PROTECTION, material.as_bytes(), &[]).expect("the derived key has the required length")
     }
 }
 
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_under_the_same_secret_only() {
+    fn sealed_message_opens_only_with_same_secret() {
         let (secret, other) = (Secret::from([1; 32]), Secret::from([2; 32]));
         let key = SharedSealKey::new(&secret);
         let mut sealed = message(b"probe");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_ends_and_threads_never_share_a_number() {
+    fn batches_are_bounded_and_disjoint_across_threads() {
         let key = SharedSealKey::new(&Secret::from([3; 32]));
         let seal_ten = || {
             let mut batch = key.batch(10);
@@ -151,7 +151,7 @@ mod tests {
                 batch.seal(&mut sealed, HEADER).ok().map(|()| number(&sealed))
             })
             .collect();
-            assert_eq!((numbers.len(), batch.left()), (10, 0));
+            assert_eq!((numbers.len(), batch.remaining()), (10, 0));
             numbers
         };
         let numbers: Vec<u64> = std::thread::scope(|scope| {
@@ -161,6 +161,6 @@ mod tests {
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
         });
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), 4 * 50 * 10);
-        assert!(!numbers.contains(&0), "a window takes no number 0");
+        assert!(!numbers.contains(&0), "the replay window rejects number 0");
     }
 }

@@ -1,7 +1,7 @@
-//! The two implementations behind one face: `fast` for packets, `reference` for IKE and as the second opinion.
-//! Enums and not trait objects, so that calls inline.
+//! Dispatches between the two cipher backends: `fast` for packets, `reference` for IKE and for cross-checking. Uses
+//! enums instead of trait objects so that calls inline.
 //!
-//! Raw nonces appear here and below, never above: this module is private to `cipher`.
+//! Raw nonces appear only here and in the backends: this module is private to `cipher`.
 
 use super::{AES_BLOCK_LEN, Cipher, Integ, fast, reference};
 
@@ -9,12 +9,12 @@ pub(super) type Nonce = [u8; 12];
 pub(super) type Tag = [u8; 16];
 pub(super) type CbcIv = [u8; AES_BLOCK_LEN];
 
-/// The output of an HMAC before it is cut to the ICV; its tail is unused for shorter hashes.
+/// An HMAC output before truncation to the ICV. Shorter hashes leave the tail unused.
 pub(super) type Mac = [u8; 64];
 
-/// A tag did not fit.
+/// Tag verification failed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Refused;
+pub(super) struct TagMismatch;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stack {
@@ -22,8 +22,8 @@ pub(super) enum Stack {
     Reference,
 }
 
-/// Each is made from keys of the right length, which `keys` has checked. What is large is boxed: most SAs are idle,
-/// and use an AEAD of the fast stack, which is one pointer.
+/// `keys` checks key lengths before constructing any of these enums. Large variants are boxed, because most SAs are
+/// idle and use a fast AEAD, which is one pointer.
 pub(super) enum Aead {
     Fast(fast::Aead),
     Reference(Box<reference::Aead>),
@@ -60,7 +60,7 @@ impl Aead {
         }
     }
 
-    /// Seals `plaintext | trailer`; `out` has room for both and the tag behind.
+    /// Seals `plaintext | trailer`; `out` has room for both, followed by the tag.
     #[inline]
     pub(super) fn seal_from(
         &self,
@@ -81,9 +81,15 @@ impl Aead {
         }
     }
 
-    /// On an error `in_out` is garbage.
+    /// On error the contents of `in_out` are unspecified.
     #[inline]
-    pub(super) fn open(&self, nonce: Nonce, aad: &[u8], in_out: &mut [u8], tag: &Tag) -> Result<(), Refused> {
+    pub(super) fn open(
+        &self,
+        nonce: Nonce,
+        aad: &[u8],
+        in_out: &mut [u8],
+        tag: &Tag,
+    ) -> Result<(), TagMismatch> {
         match self {
             Aead::Fast(aead) => aead.open(nonce, aad, in_out, tag),
             Aead::Reference(aead) => aead.open(nonce, aad, in_out, tag),
@@ -133,7 +139,7 @@ impl Hmac {
         }
     }
 
-    /// Over both pieces as if they stood in one buffer.
+    /// Computes the HMAC of `data | more`.
     pub(super) fn sign(&self, data: &[u8], more: &[u8]) -> Mac {
         match self {
             Hmac::Fast(hmac) => hmac.sign(data, more),

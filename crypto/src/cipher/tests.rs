@@ -1,11 +1,11 @@
-//! Known answers and properties of the protections, over both stacks.
+//! Known-answer and property tests of the ciphers, on both backends.
 //!
-//! The known answers with a given nonce go through `stack`, which nobody outside `cipher` can reach.
+//! Known-answer tests with a given nonce use `stack`, which is private to `cipher`.
 
 use proptest::prelude::*;
 
 use super::iv::COUNTER_END;
-use super::stack::{Aead, CbcDecrypt, CbcEncrypt, Hmac, Refused, Stack};
+use super::stack::{Aead, CbcDecrypt, CbcEncrypt, Hmac, Stack, TagMismatch};
 use super::*;
 use crate::rng::{Rng, SeededRng};
 use crate::vectors::{known_answers, list, octets, text, wycheproof};
@@ -62,7 +62,7 @@ fn wycheproof_aead() {
                         &mut ciphertext.clone(),
                         &tag[..].try_into().unwrap(),
                     );
-                    assert_eq!(opened, Err(Refused), "{what} {stack:?}");
+                    assert_eq!(opened, Err(TagMismatch), "{what} {stack:?}");
                 }
             }
         }
@@ -80,7 +80,7 @@ fn gcm_specification() {
             32 => Cipher::AesGcm256,
             _ => continue,
         };
-        // A shorter tag is the front of the long one; the sealing side of the case shows that.
+        // A truncated tag is a prefix of the full tag, which the sealing check verifies.
         aead_case(cipher, &key, &nonce, &aad, &plain, &[ciphertext, icv].concat(), text(case, "id"));
     }
 }
@@ -96,7 +96,7 @@ fn rfc_8439_aead() {
 
 //= test ES-4
 #[test]
-fn rfc_4106_whole_esp_packets_open_and_their_aad_matters() {
+fn rfc_4106_esp_packets_open_and_aad_is_authenticated() {
     let mut tried = 0;
     for case in list(&known_answers("rfc/rfc4106-esp-aes-gcm.json"), "tests") {
         let keymat = octets(case, "keymat");
@@ -138,7 +138,7 @@ fn rfc_7634_esp_packet_and_ike_message() {
     }
 }
 
-/// The packet opens, and nothing of header, IV and extended number may differ.
+/// Asserts that the packet opens, and that any change to header, IV or ESN is rejected.
 fn esp_packet_opens(
     protection: Protection,
     encr: &[u8],
@@ -292,7 +292,7 @@ impl Keys {
 }
 
 #[test]
-fn the_legal_pairs_and_their_lengths() {
+fn valid_protections_have_expected_lengths() {
     let table: Vec<_> = Protection::all()
         .map(|p| (p.to_string(), p.encr_key_len(), p.integ_key_len(), p.iv_len(), p.icv_len(), p.align()))
         .collect();
@@ -356,7 +356,7 @@ fn every_flipped_bit_is_refused() {
             }
             for bit in 0..32 {
                 let opened = open.open(Some(5 ^ (1 << bit)), &mut message.clone(), 8).is_ok();
-                assert!(!opened, "{protection} {stack:?} bit {bit} of the extended number");
+                assert!(!opened, "{protection} {stack:?} bit {bit} of the ESN");
             }
             assert!(open.open(Some(5), &mut message, 8).is_ok());
         }
@@ -382,7 +382,7 @@ fn every_truncation_is_refused() {
 }
 
 #[test]
-fn an_authentic_message_that_is_no_whole_blocks_is_refused() {
+fn authentic_unaligned_message_is_rejected() {
     let rng = &mut SeededRng::new(4);
     for protection in Protection::all().filter(|protection| !protection.is_aead()) {
         let keys = Keys::random(protection, rng);
@@ -398,7 +398,7 @@ fn an_authentic_message_that_is_no_whole_blocks_is_refused() {
 }
 
 #[test]
-fn buffers_that_do_not_fit_are_refused_before_an_iv_is_taken() {
+fn layout_error_does_not_consume_iv() {
     let rng = &mut SeededRng::new(5);
     for protection in Protection::all() {
         let keys = Keys::random(protection, rng);
@@ -420,7 +420,7 @@ fn buffers_that_do_not_fit_are_refused_before_an_iv_is_taken() {
 //= test AL-2
 //= test AL-3
 #[test]
-fn the_iv_counts_up_and_sealing_stops_at_its_end() {
+fn iv_increments_and_sealing_stops_when_exhausted() {
     let rng = &mut SeededRng::new(6);
     for protection in Protection::all() {
         let keys = Keys::random(protection, rng);
@@ -480,7 +480,7 @@ fn cbc_ivs_come_from_the_random_source() {
 }
 
 #[test]
-fn keys_print_no_keys() {
+fn debug_output_omits_key_material() {
     let keys = Keys::random(aead(Cipher::AesGcm128), &mut SeededRng::new(8));
     assert_eq!(format!("{:?}", seal_key(Stack::Fast, &keys, 0, 0)), "SealKey(aes128gcm16, 0 sealed)");
     assert_eq!(format!("{:?}", keys.open(Stack::Reference)), "OpenKey(aes128gcm16)");

@@ -6,13 +6,13 @@ use aws_lc_rs::encoding::{AsBigEndian, EcPrivateKeyBin};
 use super::Group;
 use crate::Secret;
 
-/// SEC 1 puts this in front of an uncompressed point; IKEv2 leaves it out.
+/// The SEC 1 prefix of an uncompressed point. IKEv2 omits it.
 const UNCOMPRESSED: u8 = 4;
 
 pub(super) struct EcpKey(agreement::PrivateKey);
 
 impl EcpKey {
-    /// From a big-endian scalar; `None` unless 0 < scalar < order of the curve.
+    /// Imports a big-endian scalar. Returns `None` unless 0 < scalar < curve order.
     pub(super) fn import(group: Group, scalar: &[u8]) -> Option<EcpKey> {
         let algorithm = match group {
             Group::Ecp256 => &ECDH_P256,
@@ -23,17 +23,17 @@ impl EcpKey {
     }
 
     pub(super) fn export(&self) -> Secret {
-        let scalar: EcPrivateKeyBin<'_> = self.0.as_be_bytes().expect("a key with a scalar has a scalar");
+        let scalar: EcPrivateKeyBin<'_> = self.0.as_be_bytes().expect("an ECP private key can be exported");
         Secret::from_slice(scalar.as_ref())
     }
 
     pub(super) fn public(&self) -> Vec<u8> {
-        let point = self.0.compute_public_key().expect("a key with a scalar has a point");
+        let point = self.0.compute_public_key().expect("an ECP private key has a public point");
         point.as_ref()[1..].to_vec()
     }
 
-    /// `None` unless x | y is a point on the curve (RFC 6989, 2.3). Points are only taken uncompressed, and both
-    /// curves have a cofactor of 1, so no point of small order is left.
+    /// Returns `None` unless x | y is a point on the curve (RFC 6989, 2.3). Only uncompressed points are accepted, and
+    /// both curves have cofactor 1, so there are no points of small order to check for.
     //= IK-26
     pub(super) fn agree(&self, peer: &[u8]) -> Option<Secret> {
         let mut point = Vec::with_capacity(1 + peer.len());

@@ -1,8 +1,7 @@
-//! ML-KEM (FIPS 203) as a key exchange: who begins sends an encapsulation key, who answers a ciphertext, and the secret is
-//! what the ciphertext hides.
+//! ML-KEM (FIPS 203) as a key exchange: the initiator sends an encapsulation key, and the responder returns a
+//! ciphertext that encapsulates the shared secret.
 //!
-//! A private key is the seed of 64 octets that it is made of, so that a replicated one is short, and so that a simulation
-//! has the same keys each time.
+//! A private key is stored as its 64-byte seed, which keeps replicated records small and simulations deterministic.
 
 use ml_kem::kem::{Decapsulate, KeyExport};
 use ml_kem::{B32, DecapsulationKey, EncapsulationKey, MlKem512, MlKem768, MlKem1024, Seed};
@@ -12,7 +11,7 @@ use super::Group;
 use crate::Secret;
 use crate::rng::Rng;
 
-/// Octets of d and z (FIPS 203, 7.1).
+/// The combined length of d and z (FIPS 203, 7.1).
 pub(super) const SEED_LEN: usize = 64;
 
 /// Runs `$body` with the parameter set of a group as `$set`.
@@ -36,7 +35,7 @@ macro_rules! with_set {
     };
 }
 
-/// The encapsulation key of a seed.
+/// Returns the encapsulation key derived from `seed`.
 pub(super) fn public(group: Group, seed: &Secret) -> Option<Vec<u8>> {
     let seed = self::seed(seed)?;
     Some(
@@ -44,11 +43,11 @@ pub(super) fn public(group: Group, seed: &Secret) -> Option<Vec<u8>> {
     )
 }
 
-/// A ciphertext for the holder of an encapsulation key, and the secret in it. `None`: a coefficient of the key is none, or
-/// its length is another (FIPS 203, 7.2).
+/// Returns a ciphertext for `key` and the encapsulated secret, or `None` if the key has the wrong length or a
+/// coefficient out of range (FIPS 203, 7.2).
 //= IK-26
 pub(super) fn encapsulate(group: Group, key: &[u8], rng: &mut dyn Rng) -> Option<(Vec<u8>, Secret)> {
-    // FIPS 203 wants these octets random each time, which they are where our own keys are.
+    // FIPS 203 requires fresh randomness here. `rng` is the same source that generates private keys.
     let mut message = Zeroizing::new([0; 32]);
     rng.fill(&mut *message);
     encapsulate_with(group, key, &message)
@@ -63,8 +62,8 @@ fn encapsulate_with(group: Group, key: &[u8], message: &[u8; 32]) -> Option<(Vec
     })
 }
 
-/// The secret in a ciphertext. One that was not made for this key gives another secret than its maker has, and nothing
-/// tells so (FIPS 203, 6.3). `None`: its length is wrong.
+/// Returns the encapsulated secret, or `None` if the ciphertext has the wrong length. A ciphertext for another key
+/// silently yields a different secret (implicit rejection: FIPS 203, 6.3).
 pub(super) fn decapsulate(group: Group, seed: &Secret, ciphertext: &[u8]) -> Option<Secret> {
     let seed = self::seed(seed)?;
     with_set!(group, Set => {
@@ -107,7 +106,7 @@ mod tests {
         }
     }
 
-    /// Ciphertexts that were made for somebody else are among them: they give the secret of an implicit rejection.
+    /// Includes ciphertexts for other keys, which yield the implicit rejection secret.
     #[test]
     fn wycheproof_decapsulation() {
         for (_, case) in wycheproof("mlkem_768_test.json") {
@@ -129,7 +128,7 @@ mod tests {
         }
     }
 
-    /// Two implementations, each way.
+    /// Cross-checks against aws-lc in both roles.
     #[test]
     fn another_implementation_agrees() {
         let rng = &mut SeededRng::new(1);

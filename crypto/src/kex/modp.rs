@@ -10,7 +10,7 @@ use zeroize::{Zeroize, Zeroizing};
 use super::Group;
 use crate::Secret;
 
-/// 2^1024 - 2^960 - 1 + 2^64 * ( [2^894 pi] + 129093 ): RFC 2409, section 6.2. The tests compute all of them again.
+/// 2^1024 - 2^960 - 1 + 2^64 * ( [2^894 pi] + 129093 ): RFC 2409, section 6.2. The tests recompute all four primes.
 pub(super) const P_1024: Odd<U1024> = Odd::<U1024>::from_be_hex(
     "\
      FFFFFFFFFFFFFFFFC90FDAA22168C234C4C6628B80DC1CD129024E088A67CC74020BBEA63B139B22514A08798E3404DD\
@@ -63,7 +63,7 @@ static MODP_2048: Modp<{ U2048::LIMBS }> = Modp::new(P_2048);
 static MODP_3072: Modp<{ U3072::LIMBS }> = Modp::new(P_3072);
 static MODP_4096: Modp<{ U4096::LIMBS }> = Modp::new(P_4096);
 
-/// 2 to the exponent, left-padded; `None` for an exponent that tells itself: 2^0 and 2^1.
+/// Returns 2^exponent, left-padded, or `None` for the trivial exponents 0 and 1.
 pub(super) fn public(group: Group, exponent: &[u8]) -> Option<Vec<u8>> {
     let (first, last) = exponent.split_at(exponent.len().checked_sub(1)?);
     if first.iter().all(|octet| *octet == 0) && last.iter().all(|octet| *octet < 2) {
@@ -74,8 +74,8 @@ pub(super) fn public(group: Group, exponent: &[u8]) -> Option<Vec<u8>> {
     agree(group, exponent, &two).map(|public| public.as_bytes().to_vec())
 }
 
-/// The peer's value to the exponent, left-padded; `None` unless 1 < value < p - 1. Since p is a safe prime, no other
-/// value is of small order (RFC 6989, 2.1).
+/// Returns peer^exponent, left-padded, or `None` unless 1 < peer < p - 1. Since p is a safe prime, no other value has
+/// small order (RFC 6989, 2.1).
 pub(super) fn agree(group: Group, exponent: &[u8], peer: &[u8]) -> Option<Secret> {
     match group {
         Group::Modp1024 => MODP_1024.power(peer, exponent),
@@ -96,7 +96,7 @@ impl<const LIMBS: usize> Modp<LIMBS> {
     //= IK-26
     fn power(&self, base: &[u8], exponent: &[u8]) -> Option<Secret> {
         let base = Uint::<LIMBS>::from_be_slice(base);
-        // The base is public, so this comparison may take its time.
+        // The base is public, so this comparison need not be constant-time.
         if base <= Uint::ONE || base >= self.0.modulus().wrapping_sub(&Uint::ONE) {
             return None;
         }

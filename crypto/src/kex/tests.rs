@@ -1,4 +1,4 @@
-//! Known answers of the key exchanges, the checks of public values, and where the primes come from.
+//! Tests key exchanges: known answers, public value validation, and derivation of the MODP primes.
 
 use crypto_bigint::modular::{FixedMontyForm, FixedMontyParams};
 use crypto_bigint::{Limb, NonZero, Odd, U4096, Uint};
@@ -14,15 +14,15 @@ fn both_sides_agree_and_keys_survive_export() {
         let rng = &mut SeededRng::new(seed);
         let ours = PrivateKey::generate(group, rng);
         assert_ne!(ours.public(), PrivateKey::generate(group, rng).public(), "{group:?}");
-        let (answer, shared) = group.respond(&ours.public(), rng).unwrap();
-        let lengths = (ours.public().len(), answer.len());
-        assert_eq!(lengths, (group.public_len(), group.answer_len()), "{group:?}");
-        assert_eq!(ours.agree(&answer).unwrap(), shared, "{group:?}");
+        let (response, shared) = group.respond(&ours.public(), rng).unwrap();
+        let lengths = (ours.public().len(), response.len());
+        assert_eq!(lengths, (group.public_len(), group.response_len()), "{group:?}");
+        assert_eq!(ours.agree(&response).unwrap(), shared, "{group:?}");
         let exported = ours.export();
         assert_eq!(exported.len(), group.private_len(), "{group:?}");
         let again = PrivateKey::import(group, exported.as_bytes()).unwrap();
         assert_eq!((again.group(), again.public()), (group, ours.public()));
-        assert_eq!(again.agree(&answer).unwrap(), shared, "{group:?}");
+        assert_eq!(again.agree(&response).unwrap(), shared, "{group:?}");
         assert_eq!(format!("{ours:?}"), format!("PrivateKey({group:?})"));
     }
 }
@@ -33,12 +33,12 @@ fn public_values_of_a_wrong_length_are_refused() {
     let rng = &mut SeededRng::new(1);
     for group in Group::ALL {
         let key = PrivateKey::generate(group, rng);
-        let (public, (answer, _)) = (key.public(), group.respond(&key.public(), rng).unwrap());
-        for (value, begins) in [(public, true), (answer, false)] {
+        let (public, (response, _)) = (key.public(), group.respond(&key.public(), rng).unwrap());
+        for (value, is_initiator) in [(public, true), (response, false)] {
             let longer = [&[0][..], &value].concat();
             for wrong in [&[][..], &value[1..], &longer] {
                 let refused =
-                    if begins { group.respond(wrong, rng).is_err() } else { key.agree(wrong).is_err() };
+                    if is_initiator { group.respond(wrong, rng).is_err() } else { key.agree(wrong).is_err() };
                 assert!(refused, "{group:?} {}", wrong.len());
             }
         }
@@ -46,7 +46,7 @@ fn public_values_of_a_wrong_length_are_refused() {
 }
 
 #[test]
-fn private_keys_that_are_none_are_refused() {
+fn invalid_private_keys_are_rejected() {
     for group in Group::ALL {
         let len = group.private_len();
         for wrong in [len - 1, len + 1] {
@@ -64,7 +64,7 @@ fn private_keys_that_are_none_are_refused() {
 
 // MODP
 
-/// n of 2^n, k of the formula in RFC 2409 and RFC 3526.
+/// Each group with its size n in bits and the constant k of the formula in RFC 2409 and RFC 3526.
 const MODP: [(Group, u32, u32); 4] = [
     (Group::Modp1024, 1024, 129_093),
     (Group::Modp2048, 2048, 124_476),
@@ -104,9 +104,9 @@ fn pi(bits: u32) -> U4096 {
 }
 
 #[test]
-fn modp_primes_are_those_of_the_formula_in_the_rfcs() {
+fn modp_primes_match_rfc_formula() {
     for (group, n, k) in MODP {
-        // 2^4096 is 0 here, which is what it is modulo 2^4096.
+        // 2^4096 wraps to 0 in 4096-bit arithmetic.
         let top = if n == 4096 { U4096::ZERO } else { U4096::ONE.shl(n) };
         let middle = pi(n - 130).wrapping_add(&U4096::from(k)).shl(64);
         let expected =
@@ -130,8 +130,8 @@ fn modp_primes_are_safe_primes() {
     assert!(!fermat(&modp::P_2048.as_ref().wrapping_sub(&Uint::from(2u8))));
 }
 
-/// Computed with the integers of another language: exponents, then SHA-256 of the padded public values and of the
-/// shared secret.
+/// Vectors computed with another language's big integers: the exponents, then SHA-256 of the padded public values and
+/// of the shared secret.
 #[test]
 fn modp_agrees_with_another_implementation() {
     let table = [
@@ -242,7 +242,7 @@ fn rfc_5903() {
     }
 }
 
-/// One Diffie-Hellman exchange, with whole KE payloads: a header of 8 octets, then the public value.
+/// Checks one Diffie-Hellman exchange against complete KE payloads: an 8-octet header, then the public value.
 fn exchange(group: Group, case: &serde_json::Value) {
     let [i, r] =
         ["private_i", "private_r"].map(|member| PrivateKey::import(group, &octets(case, member)).unwrap());
@@ -262,13 +262,13 @@ fn wycheproof_ecdh() {
         ("ecdh_secp384r1_ecpoint_test.json", Group::Ecp384),
     ] {
         for (_, case) in wycheproof(file) {
-            // A private key is an integer there; ours has a fixed length.
+            // Wycheproof encodes private keys as integers; ours have a fixed length.
             let integer = octets(&case, "private");
             let significant = integer.iter().position(|octet| *octet != 0).unwrap();
             let mut scalar = vec![0; group.private_len() - (integer.len() - significant)];
             scalar.extend_from_slice(&integer[significant..]);
             let key = PrivateKey::import(group, &scalar).unwrap();
-            // The KE payload leaves the 04 out; a point of another form keeps what it starts with.
+            // The KE payload omits the leading 04. Points in other encodings keep their prefix.
             let public = octets(&case, "public");
             let public = public.strip_prefix(&[4]).unwrap_or(&public);
             let shared = key.agree(public);

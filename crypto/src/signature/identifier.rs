@@ -1,14 +1,15 @@
-//! AlgorithmIdentifier: how PKIX writes a signature scheme (RFC 5280, 4.1.1.2; RFC 4055; RFC 5758; RFC 8410).
+//! Encodes and decodes signature schemes as PKIX AlgorithmIdentifiers (RFC 5280, 4.1.1.2; RFC 4055; RFC 5758; RFC
+//! 8410).
 //!
-//! We write one form for each scheme. What others write is read by its meaning: NULL or no parameters, defaults written
-//! out or left out.
+//! Encoding produces one form per scheme. Decoding accepts equivalent forms: NULL or absent parameters, explicit or
+//! omitted defaults.
 
 use x509_parser::asn1_rs::{Oid, oid};
 use x509_parser::prelude::FromDer;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::AlgorithmIdentifier;
 
-use super::{Hash, Kind, Scheme};
+use super::{Hash, KeyType, Scheme};
 
 const RSA: Oid<'static> = oid!(1.2.840.113549.1.1.1);
 const RSA_PSS: Oid<'static> = oid!(1.2.840.113549.1.1.10);
@@ -35,8 +36,8 @@ static PLAIN: [(Scheme, Oid<'static>); 7] = [
 ];
 
 impl Scheme {
-    /// The DER of its AlgorithmIdentifier; `None` for those that have none or should not: the fixed form of ECDSA, and
-    /// SHA-1.
+    /// Returns the DER AlgorithmIdentifier, or `None` for fixed-length ECDSA, which has none, and for SHA-1, which must
+    /// not be advertised.
     pub fn identifier(self) -> Option<Vec<u8>> {
         const NULL: &[u8] = &[5, 0];
         if let Scheme::RsaPss(hash) = self {
@@ -55,7 +56,7 @@ impl Scheme {
         Some(sequence(&[&tagged(6, oid.as_bytes()), parameters]))
     }
 
-    /// The scheme that an AlgorithmIdentifier means; `None` for one that we do not verify, and for octets behind it.
+    /// Decodes an AlgorithmIdentifier. Returns `None` for an unsupported scheme or trailing bytes.
     pub fn from_identifier(der: &[u8]) -> Option<Scheme> {
         let (rest, identifier) = AlgorithmIdentifier::from_der(der).ok()?;
         if !rest.is_empty() {
@@ -69,7 +70,7 @@ impl Scheme {
     }
 }
 
-/// One hash for message and mask, and a salt as long as it is: what everybody signs with, and nothing weaker.
+/// Accepts only the common PSS parameters: the same hash for message and mask, and a salt as long as the hash.
 fn pss(identifier: &AlgorithmIdentifier<'_>) -> Option<Scheme> {
     let parameters = RsaSsaPssParams::try_from(identifier.parameters()?).ok()?;
     let mask = parameters.mask_gen_algorithm().ok()?;
@@ -81,17 +82,20 @@ fn pss(identifier: &AlgorithmIdentifier<'_>) -> Option<Scheme> {
     usual.then_some(Scheme::RsaPss(*hash))
 }
 
-/// What kind of key a `SubjectPublicKeyInfo` has.
-pub(super) fn key_kind(identifier: &AlgorithmIdentifier<'_>) -> Option<Kind> {
+/// Returns the key type that the algorithm of a `SubjectPublicKeyInfo` denotes.
+pub(super) fn key_kind(identifier: &AlgorithmIdentifier<'_>) -> Option<KeyType> {
     let algorithm = &identifier.algorithm;
     if *algorithm == RSA {
-        return Some(Kind::Rsa);
+        return Some(KeyType::Rsa);
     }
     if *algorithm == ED25519 {
-        return Some(Kind::Ed25519);
+        return Some(KeyType::Ed25519);
     }
     let curve = (*algorithm == EC).then(|| identifier.parameters()?.as_oid().ok())??;
-    [(P256, Kind::P256), (P384, Kind::P384)].into_iter().find(|(oid, _)| *oid == curve).map(|(_, kind)| kind)
+    [(P256, KeyType::P256), (P384, KeyType::P384)]
+        .into_iter()
+        .find(|(oid, _)| *oid == curve)
+        .map(|(_, kind)| kind)
 }
 
 fn sequence(parts: &[&[u8]]) -> Vec<u8> {

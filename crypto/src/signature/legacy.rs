@@ -1,5 +1,5 @@
-//! RSASSA-PKCS1-v1_5 with SHA-1 (RFC 8017, 8.2): for clients that know no other signature. The library that signs
-//! everything else has it for verifying only, so the exponentiation is done here, in constant time.
+//! RSASSA-PKCS1-v1_5 signing with SHA-1 (RFC 8017, 8.2), for legacy clients. aws-lc supports this scheme only for
+//! verification, so this module does the exponentiation, in constant time.
 
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::signature::{
@@ -13,7 +13,7 @@ use zeroize::Zeroize;
 use crate::Secret;
 use crate::hash::sha1;
 
-/// DigestInfo of SHA-1 before the hash itself (RFC 8017, 9.2, note 1).
+/// The DigestInfo prefix for SHA-1 (RFC 8017, 9.2, note 1).
 const DIGEST_INFO: [u8; 15] =
     [0x30, 0x21, 0x30, 0x09, 0x06, 0x05, 0x2b, 0x0e, 0x03, 0x02, 0x1a, 0x05, 0x00, 0x04, 0x14];
 
@@ -42,7 +42,7 @@ impl Sha1Key {
         })
     }
 
-    /// `None` when the result is not a signature: a fault in the computation would tell the key.
+    /// Signs `message`. Returns `None` if the result does not verify, because a faulty signature could leak the key.
     pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         let digest = sha1(&[message]);
         let padding = self.len.checked_sub(3 + DIGEST_INFO.len() + digest.len())?;
@@ -63,13 +63,13 @@ impl Sha1Key {
 /// The contents of the elements of a DER sequence.
 fn parts(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let (behind, part) = Any::from_der(rest).ok()?;
-        rest = behind;
+        let (after, part) = Any::from_der(rest).ok()?;
+        rest = after;
         Some(part.data)
     })
 }
 
-/// A positive DER integer has a zero before a first octet with its highest bit set.
+/// Strips the zero octet that DER prepends to a positive integer whose high bit is set.
 fn without_sign(integer: &[u8]) -> &[u8] {
     integer.strip_prefix(&[0]).unwrap_or(integer)
 }

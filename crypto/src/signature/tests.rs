@@ -1,8 +1,8 @@
-//! Every scheme against every key, what others write of a scheme, and keys as administrators have them.
+//! Tests every scheme with every key type, AlgorithmIdentifier variants, and private key loading.
 
 use super::*;
 use crate::certificate::Certificate;
-use crate::certificate::tests::authority::{Authority, Key};
+use crate::certificate::tests::ca::{Ca, Key};
 
 const ALL: [Scheme; 13] = [
     Scheme::RsaPkcs1(Hash::Sha256),
@@ -21,9 +21,9 @@ const ALL: [Scheme; 13] = [
 ];
 
 fn keys() -> Vec<(SigningKey, VerifyingKey)> {
-    let authority = Authority::root("root");
+    let ca = Ca::root("root");
     let pair = |key| {
-        let issued = authority.issue("someone", &[], key);
+        let issued = ca.issue("someone", &[], key);
         let certificate = &Certificate::from_pem(issued.certificate.as_bytes()).unwrap()[0];
         (SigningKey::from_pem(issued.key.as_bytes()).unwrap(), certificate.key.clone().unwrap())
     };
@@ -31,7 +31,7 @@ fn keys() -> Vec<(SigningKey, VerifyingKey)> {
 }
 
 #[test]
-fn a_key_signs_what_its_own_public_key_verifies_and_nothing_else() {
+fn signature_verifies_only_with_matching_key_scheme_and_message() {
     let keys = keys();
     for (at, (private, public)) in keys.iter().enumerate() {
         for scheme in ALL {
@@ -47,17 +47,17 @@ fn a_key_signs_what_its_own_public_key_verifies_and_nothing_else() {
             *changed.last_mut().unwrap() ^= 1;
             assert!(!public.verify(scheme, b"message", &changed), "{scheme:?}");
             for other in ALL.into_iter().filter(|other| *other != scheme) {
-                assert!(!public.verify(other, b"message", &signature), "{scheme:?} taken for {other:?}");
+                assert!(!public.verify(other, b"message", &signature), "{scheme:?} accepted as {other:?}");
             }
         }
-        for (other, (_, stranger)) in keys.iter().enumerate() {
-            assert_eq!(private.belongs_to(stranger), at == other);
+        for (other, (_, other_public)) in keys.iter().enumerate() {
+            assert_eq!(private.belongs_to(other_public), at == other);
         }
     }
 }
 
 #[test]
-fn identifiers_there_and_back() {
+fn identifiers_round_trip() {
     for scheme in ALL {
         let identifier = scheme.identifier();
         let named = !matches!(scheme, Scheme::EcdsaFixed(_) | Scheme::RsaPkcs1Sha1);
@@ -72,10 +72,10 @@ fn identifiers_there_and_back() {
     }
 }
 
-/// The examples of RFC 7427, appendix A, and what is written by those who leave out or spell out what is usual.
+/// The examples of RFC 7427, appendix A, and variants that omit or spell out defaults.
 //= test AL-1
 #[test]
-fn identifiers_as_others_write_them() {
+fn identifier_variants_are_decoded() {
     const PSS: &str = "06092a864886f70d01010a";
     const SHA256: &str = "0609608648016503040201";
     const MGF1: &str = "06092a864886f70d010108";
@@ -101,7 +101,7 @@ fn identifiers_as_others_write_them() {
             &format!("303d{PSS}3030a00d300b{SHA256}a11a3018{MGF1}300b{SHA256}a203020120"),
             Some(Scheme::RsaPss(Hash::Sha256)),
         ),
-        // All defaults: SHA-1. A salt of no octets. A trailer that nobody knows.
+        // All defaults (SHA-1); an empty salt; an unknown trailer.
         (&format!("300d{PSS}3000"), None),
         (&format!("3041{PSS}3034a00f300d{SHA256}0500a11c301a{MGF1}300d{SHA256}0500a203020100"), None),
         (
@@ -113,10 +113,10 @@ fn identifiers_as_others_write_them() {
     }
 }
 
-/// A good signature by a key of 1024 bits, made with OpenSSL.
+/// A valid signature by a 1024-bit key, generated with OpenSSL.
 //= test AL-1
 #[test]
-fn short_rsa_keys_verify_nothing() {
+fn short_rsa_key_is_rejected() {
     let spki = "30819f300d06092a864886f70d010101050003818d0030818902818100a6666067f04afe719a3be04d452b57ee84b2c97495e4\
                 351efb49526167993abb0837956ce2e32fa207d0a93155c2914a1346c08e4cca87a4bfd97f906ef64da7d0bb5e6cde91653059\
                 87044c263a58dee3bd073caf5b3b2bc264bf4935ed132ef6381eacbe849cc70f7e8d5914211aa357ddce2c346b18dd49943945\
@@ -125,20 +125,20 @@ fn short_rsa_keys_verify_nothing() {
                      18399f7af0e3040375b24d8f38cb6297dc1faafc0e6881d9f3b16cc4b86a6b9d1c9bacb5fcfee502e5e79fba7b990ddf\
                      79b68ba33b85f446f388a3c5110d4b33ecfa0be4e1a97c57ab8feb150e8001f3";
     let public = VerifyingKey::from_spki(&hex::decode(spki).unwrap()).unwrap();
-    assert_eq!(public.kind(), Kind::Rsa);
+    assert_eq!(public.kind(), KeyType::Rsa);
     assert!(!public.verify(Scheme::RsaPkcs1(Hash::Sha256), b"message", &hex::decode(signature).unwrap()));
 }
 
 #[test]
-fn what_is_no_usable_key() {
+fn unusable_private_keys_are_rejected() {
     let pem = |kind: &str, body: &str| format!("-----BEGIN {kind}-----\n{body}\n-----END {kind}-----\n");
     for (text, why) in [
-        (String::new(), BadKey::Absent),
-        (pem("CERTIFICATE", "MAA="), BadKey::Absent),
-        (pem("ENCRYPTED PRIVATE KEY", "MAA="), BadKey::Encrypted),
-        (pem("PRIVATE KEY", "MAA="), BadKey::Unsupported),
-        (pem("RSA PRIVATE KEY", "MAA="), BadKey::Unsupported),
-        (pem("EC PRIVATE KEY", "MAA="), BadKey::Unsupported),
+        (String::new(), PrivateKeyError::Absent),
+        (pem("CERTIFICATE", "MAA="), PrivateKeyError::Absent),
+        (pem("ENCRYPTED PRIVATE KEY", "MAA="), PrivateKeyError::Encrypted),
+        (pem("PRIVATE KEY", "MAA="), PrivateKeyError::Unsupported),
+        (pem("RSA PRIVATE KEY", "MAA="), PrivateKeyError::Unsupported),
+        (pem("EC PRIVATE KEY", "MAA="), PrivateKeyError::Unsupported),
     ] {
         assert_eq!(SigningKey::from_pem(text.as_bytes()).err(), Some(why), "{text}");
     }

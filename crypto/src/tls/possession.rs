@@ -1,4 +1,4 @@
-//! What is wanted of the other side: a certificate, and a proof that its key is there. Whose certificate it is, others judge.
+//! A certificate verifier that checks only possession of the private key. The caller validates the chain.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
@@ -8,13 +8,13 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use super::provider::provider;
 
-/// `hints`: the names of authorities that the certificate should be from.
+/// `hints` lists the names of the acceptable CAs.
 #[derive(Debug)]
-pub(super) struct Possession {
+pub(super) struct PossessionVerifier {
     pub hints: Vec<DistinguishedName>,
 }
 
-/// Servers and clients are asked for the same proof, by two traits.
+/// The signature checks that the client and server verifier traits have in common.
 macro_rules! proves_its_key {
     () => {
         fn verify_tls12_signature(
@@ -43,7 +43,7 @@ macro_rules! proves_its_key {
     };
 }
 
-impl ClientCertVerifier for Possession {
+impl ClientCertVerifier for PossessionVerifier {
     proves_its_key!();
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -60,7 +60,7 @@ impl ClientCertVerifier for Possession {
     }
 }
 
-impl ServerCertVerifier for Possession {
+impl ServerCertVerifier for PossessionVerifier {
     proves_its_key!();
 
     fn verify_server_cert(

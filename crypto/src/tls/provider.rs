@@ -1,8 +1,8 @@
-//! What rustls computes with. Ciphers, hashes and the checks of signatures are those that it has for aws-lc; randomness, key
-//! exchange and our own signatures come from here, so that a handshake follows from its seed.
+//! The rustls crypto provider. Ciphers, hashes and signature verification come from its aws-lc provider. Randomness,
+//! key exchange and signing are implemented here, so that a handshake is determined by its seed.
 //!
-//! rustls asks for randomness without saying for which connection. So the generator of the connection that is at work stands in
-//! a place of its thread while it is (`drawing_from`).
+//! rustls requests randomness without identifying the connection, so `with_rng` stores the active connection's
+//! generator in a thread-local.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -20,14 +20,14 @@ use rustls::{Error, NamedGroup, PeerMisbehaved, SignatureAlgorithm, SignatureSch
 use crate::certificate::Credential;
 use crate::kex::{Group, PrivateKey};
 use crate::rng::{Rng, SeededRng};
-use crate::signature::{Hash, Kind, Scheme};
+use crate::signature::{Hash, KeyType, Scheme};
 
 thread_local! {
     static GENERATOR: RefCell<Option<SeededRng>> = const { RefCell::new(None) };
 }
 
-/// All that rustls draws while `run` runs is from `rng`, which comes back.
-pub(super) fn drawing_from<T>(rng: SeededRng, run: impl FnOnce() -> T) -> (T, Option<SeededRng>) {
+/// Calls `run` with `rng` as the random source of rustls, and returns the result and the generator.
+pub(super) fn with_rng<T>(rng: SeededRng, run: impl FnOnce() -> T) -> (T, Option<SeededRng>) {
     GENERATOR.set(Some(rng));
     let result = run();
     (result, GENERATOR.take())
@@ -41,11 +41,11 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         Arc::new(CryptoProvider {
             kx_groups: vec![
-                &Exchange { group: Group::Curve25519, name: NamedGroup::X25519 },
-                &Exchange { group: Group::Ecp256, name: NamedGroup::secp256r1 },
-                &Exchange { group: Group::Ecp384, name: NamedGroup::secp384r1 },
+                &KxGroup { group: Group::Curve25519, name: NamedGroup::X25519 },
+                &KxGroup { group: Group::Ecp256, name: NamedGroup::secp256r1 },
+                &KxGroup { group: Group::Ecp384, name: NamedGroup::secp384r1 },
             ],
-            secure_random: &Drawn,
+            secure_random: &ThreadLocalRandom,
             ..aws_lc_rs::default_provider()
         })
     });
@@ -53,15 +53,15 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 }
 
 #[derive(Debug)]
-struct Drawn;
+struct ThreadLocalRandom;
 
-impl SecureRandom for Drawn {
+impl SecureRandom for ThreadLocalRandom {
     fn fill(&self, octets: &mut [u8]) -> Result<(), GetRandomFailed> {
         draw(|rng| rng.fill(octets))
     }
 }
 
-/// Certificates are judged by who has the chain, tickets are not given: nobody asks for the time.
+/// A fixed time. The caller validates certificates and no tickets are issued, so rustls needs no clock.
 #[derive(Debug)]
 pub(super) struct NoClock;
 
@@ -71,18 +71,18 @@ impl TimeProvider for NoClock {
     }
 }
 
-/// A key exchange of TLS by one of IKE: the mathematics are the same.
+/// A TLS key exchange group, implemented with the equivalent IKE group.
 #[derive(Debug)]
-struct Exchange {
+struct KxGroup {
     group: Group,
     name: NamedGroup,
 }
 
-impl SupportedKxGroup for Exchange {
+impl SupportedKxGroup for KxGroup {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let private = draw(|rng| PrivateKey::generate(self.group, rng))?;
-        let public = [self.point(), &private.public()].concat();
-        Ok(Box::new(Half { name: self.name, point: self.point(), private, public }))
+        let public = [self.point_prefix(), &private.public()].concat();
+        Ok(Box::new(KeyShare { name: self.name, point: self.point_prefix(), private, public }))
     }
 
     fn name(&self) -> NamedGroup {
@@ -90,21 +90,21 @@ impl SupportedKxGroup for Exchange {
     }
 }
 
-impl Exchange {
-    /// What TLS has before the coordinates of a point, and IKE has not: that it is not compressed (RFC 8422, 5.4.1).
-    fn point(&self) -> &'static [u8] {
+impl KxGroup {
+    /// Returns the uncompressed-point prefix, which TLS sends and IKE omits (RFC 8422, 5.4.1).
+    fn point_prefix(&self) -> &'static [u8] {
         if self.group == Group::Curve25519 { &[] } else { &[4] }
     }
 }
 
-struct Half {
+struct KeyShare {
     name: NamedGroup,
     point: &'static [u8],
     private: PrivateKey,
     public: Vec<u8>,
 }
 
-impl ActiveKeyExchange for Half {
+impl ActiveKeyExchange for KeyShare {
     fn complete(self: Box<Self>, peer: &[u8]) -> Result<SharedSecret, Error> {
         let invalid = || Error::from(PeerMisbehaved::InvalidKeyShare);
         let peer = peer.strip_prefix(self.point).ok_or_else(invalid)?;
@@ -121,16 +121,19 @@ impl ActiveKeyExchange for Half {
     }
 }
 
-/// The signature of a handshake: there is one on each side. Some kinds are others each time, so a handshake that is gone
-/// through again takes the one that the other side has seen.
-pub(super) type Signature = Arc<Mutex<Option<Vec<u8>>>>;
+/// The cached handshake signature; each side signs once. Some schemes are randomized, so a replayed handshake must
+/// reuse the signature that the peer has seen.
+pub(super) type SignatureCache = Arc<Mutex<Option<Vec<u8>>>>;
 
-pub(super) fn taken(signature: &Signature) -> Option<Vec<u8>> {
+pub(super) fn cached_signature(signature: &SignatureCache) -> Option<Vec<u8>> {
     signature.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Our certificates with their key.
-pub(super) fn shown(credential: &Arc<Credential>, signature: &Signature) -> Arc<SingleCertAndKey> {
+/// Returns a rustls resolver for the local certificate chain and key.
+pub(super) fn cert_resolver(
+    credential: &Arc<Credential>,
+    signature: &SignatureCache,
+) -> Arc<SingleCertAndKey> {
     let chain = credential.chain.iter().map(|it| CertificateDer::from(it.as_der().to_vec())).collect();
     let key = OwnKey { credential: credential.clone(), signature: signature.clone() };
     Arc::new(CertifiedKey::new(chain, Arc::new(key)).into())
@@ -138,7 +141,7 @@ pub(super) fn shown(credential: &Arc<Credential>, signature: &Signature) -> Arc<
 
 struct OwnKey {
     credential: Arc<Credential>,
-    signature: Signature,
+    signature: SignatureCache,
 }
 
 impl SigningKey for OwnKey {
@@ -148,32 +151,32 @@ impl SigningKey for OwnKey {
             .filter_map(|ours| Some((*ours, scheme(*ours)?)))
             .find(|(_, scheme)| offered.contains(scheme))?;
         let (credential, signature) = (self.credential.clone(), self.signature.clone());
-        Some(Box::new(Pen { ours, scheme, credential, signature }))
+        Some(Box::new(CachingSigner { ours, scheme, credential, signature }))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
         match self.credential.key.kind() {
-            Kind::Rsa => SignatureAlgorithm::RSA,
-            Kind::P256 | Kind::P384 => SignatureAlgorithm::ECDSA,
-            Kind::Ed25519 => SignatureAlgorithm::ED25519,
+            KeyType::Rsa => SignatureAlgorithm::RSA,
+            KeyType::P256 | KeyType::P384 => SignatureAlgorithm::ECDSA,
+            KeyType::Ed25519 => SignatureAlgorithm::ED25519,
         }
     }
 }
 
-struct Pen {
+struct CachingSigner {
     ours: Scheme,
     scheme: SignatureScheme,
     credential: Arc<Credential>,
-    signature: Signature,
+    signature: SignatureCache,
 }
 
-impl Signer for Pen {
+impl Signer for CachingSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let mut signature = self.signature.lock().unwrap_or_else(PoisonError::into_inner);
         if signature.is_none() {
             *signature = self.credential.key.sign(self.ours, message);
         }
-        signature.clone().ok_or_else(|| Error::General("a key that cannot sign".to_owned()))
+        signature.clone().ok_or_else(|| Error::General("signing failed".to_owned()))
     }
 
     fn scheme(&self) -> SignatureScheme {
@@ -187,13 +190,13 @@ impl fmt::Debug for OwnKey {
     }
 }
 
-impl fmt::Debug for Pen {
+impl fmt::Debug for CachingSigner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.scheme.fmt(f)
     }
 }
 
-/// What TLS calls it (RFC 8446, 4.2.3); `None` for what is for IKE only.
+/// Returns the TLS code point of a scheme (RFC 8446, 4.2.3), or `None` for an IKE-only scheme.
 fn scheme(scheme: Scheme) -> Option<SignatureScheme> {
     Some(match scheme {
         Scheme::RsaPkcs1(Hash::Sha256) => SignatureScheme::RSA_PKCS1_SHA256,

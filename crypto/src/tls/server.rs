@@ -1,87 +1,88 @@
-//! The server's side, as plain data: what a handshake follows from.
+//! The EAP-TLS server, stored as the plain data from which a handshake can be replayed.
 
 use std::sync::{Arc, Mutex};
 
 use rustls::server::NoServerSessionStorage;
 use rustls::{DistinguishedName, ServerConfig, ServerConnection};
 
-use super::possession::Possession;
+use super::possession::PossessionVerifier;
 use super::provider::{self, NoClock};
-use super::{Failure, Heard, exchange, proven, say_content};
+use super::{FlightOutput, HandshakeError, exchange, handshake_result, send_success_indication};
 use crate::Secret;
-use crate::certificate::{Authorities, Credential};
+use crate::certificate::{Credential, TrustStore};
 use crate::rng::{Rng, SeededRng};
 
 const SEED_LEN: usize = 32;
 
-/// How far a handshake has come. The same octets follow from it wherever it is gone on with, as long as `credential` and
-/// `authorities` are the same.
+/// The state of a server handshake. It produces the same output on any node, provided that the credential and the trust
+/// store are the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Of all its randomness: 32 octets.
+    /// The 32-byte seed of all handshake randomness.
     pub seed: Secret,
-    /// The flights of the client.
-    pub heard: Vec<Vec<u8>>,
-    /// Ours, once it is made.
+    /// The flights received from the client.
+    pub flights: Vec<Vec<u8>>,
+    /// The server's handshake signature, once created.
     pub signature: Option<Vec<u8>>,
 }
 
 impl Server {
-    /// To be made when the first flight is there and not before: two who begin with one seed would sign two messages under the
-    /// same keys.
+    /// Creates a server. Call this only once the first flight has arrived: two handshakes started from one seed would
+    /// sign different messages under the same keys.
     pub fn new(rng: &mut dyn Rng) -> Server {
-        Server { seed: Secret::from(rng.vec(SEED_LEN)), heard: Vec::new(), signature: None }
+        Server { seed: Secret::from(rng.vec(SEED_LEN)), flights: Vec::new(), signature: None }
     }
 
-    /// A flight of the client. `authorities`: whose certificates it is told to bring.
-    pub fn hear(
+    /// Processes a flight from the client. `trust_store` supplies the CA names for the certificate request.
+    pub fn process(
         &mut self,
         flight: Vec<u8>,
         credential: &Arc<Credential>,
-        authorities: &Authorities,
-    ) -> Result<Heard, Failure> {
-        let seed = self.seed.as_bytes().try_into().map_err(|_| Failure::Internal)?;
+        trust_store: &TrustStore,
+    ) -> Result<FlightOutput, HandshakeError> {
+        let seed = self.seed.as_bytes().try_into().map_err(|_| HandshakeError::Internal)?;
         let signature = Arc::new(Mutex::new(self.signature.clone()));
-        let config = config(credential, authorities, &signature)?;
-        let (heard, _) = provider::drawing_from(SeededRng::from_seed(seed), || -> Result<Heard, Failure> {
-            let mut connection = ServerConnection::new(Arc::new(config))?;
-            for before in &self.heard {
-                exchange(&mut connection, before)?;
-            }
-            let mut answer = exchange(&mut connection, &flight)?;
-            if connection.is_handshaking() {
-                return Ok(Heard { answer, proven: None });
-            }
-            answer.extend(say_content(&mut connection)?);
-            Ok(Heard { answer, proven: Some(proven(&connection)?) })
-        });
-        self.signature = provider::taken(&signature);
-        self.heard.push(flight);
-        heard
+        let config = config(credential, trust_store, &signature)?;
+        let (output, _) =
+            provider::with_rng(SeededRng::from_seed(seed), || -> Result<FlightOutput, HandshakeError> {
+                let mut connection = ServerConnection::new(Arc::new(config))?;
+                for before in &self.flights {
+                    exchange(&mut connection, before)?;
+                }
+                let mut response = exchange(&mut connection, &flight)?;
+                if connection.is_handshaking() {
+                    return Ok(FlightOutput { response, established: None });
+                }
+                response.extend(send_success_indication(&mut connection)?);
+                Ok(FlightOutput { response, established: Some(handshake_result(&connection)?) })
+            });
+        self.signature = provider::cached_signature(&signature);
+        self.flights.push(flight);
+        output
     }
 
-    /// Octets that it takes.
+    /// Returns the total size of the stored flights, in bytes.
     pub fn len(&self) -> usize {
-        self.heard.iter().map(Vec::len).sum()
+        self.flights.iter().map(Vec::len).sum()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.heard.is_empty()
+        self.flights.is_empty()
     }
 }
 
 fn config(
     credential: &Arc<Credential>,
-    authorities: &Authorities,
-    signature: &provider::Signature,
-) -> Result<ServerConfig, Failure> {
-    let subjects = authorities.certificates().iter().map(|authority| authority.subject.clone());
+    trust_store: &TrustStore,
+    signature: &provider::SignatureCache,
+) -> Result<ServerConfig, HandshakeError> {
+    let subjects = trust_store.certificates().iter().map(|ca| ca.subject.clone());
     let hints = subjects.filter(|subject| !subject.is_empty()).map(DistinguishedName::from).collect();
     let mut config = ServerConfig::builder_with_details(provider::provider(), Arc::new(NoClock))
         .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(Arc::new(Possession { hints }))
-        .with_cert_resolver(provider::shown(credential, signature));
-    // Who comes again proves itself again: revocation lists may have changed.
+        .with_client_cert_verifier(Arc::new(PossessionVerifier { hints }))
+        .with_cert_resolver(provider::cert_resolver(credential, signature));
+    // No session resumption: a returning client must authenticate again, because CRLs may have changed.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

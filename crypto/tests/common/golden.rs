@@ -1,11 +1,11 @@
-//! Octets that an earlier version wrote: they must be read for ever, and today's are to be the same.
+//! Golden files: bytes written by an earlier version, which must stay readable and should match today's output.
 //!
-//! One file each, below `tests/golden` of the crate that asks. `PONTOON_WRITE_GOLDEN=1 cargo test golden` writes those that
-//! are missing; it never changes one. Each crate takes this file in as a module of its tests.
+//! Each value has one file under `tests/golden` of the calling crate. `PONTOON_WRITE_GOLDEN=1 cargo test golden` writes
+//! missing files and never changes existing ones. Each crate includes this file as a module of its tests.
 
 use std::path::PathBuf;
 
-/// What was written then. For what has a chance in it: today's octets differ, and must mean the same.
+/// Returns the golden bytes without comparing them. For randomized encodings, where only the meaning must match.
 pub fn then(name: &str, now: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("PONTOON_WRITE_GOLDEN").is_some() && !path.exists() {
@@ -15,10 +15,10 @@ pub fn then(name: &str, now: &[u8]) -> Vec<u8> {
     std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// As `then`, of what is written today as it was.
+/// Like `then`, but asserts that today's bytes are identical.
 #[allow(dead_code, reason = "not every crate has both kinds")]
 pub fn same(name: &str, now: &[u8]) -> Vec<u8> {
     let old = then(name, now);
-    assert!(old == now, "{name}: written as {now:02x?}, and was {old:02x?}");
+    assert!(old == now, "{name}: encoded as {now:02x?}, golden file has {old:02x?}");
     old
 }

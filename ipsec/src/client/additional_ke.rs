@@ -1,9 +1,9 @@
-//! More than one key exchange (RFC 9242, RFC 9370): IKE_INTERMEDIATE before IKE_AUTH, IKE_FOLLOWUP_KE behind a rekey of ours or
-//! of the gateway's.
+//! Additional key exchanges (RFC 9242, RFC 9370): IKE_INTERMEDIATE before IKE_AUTH, and IKE_FOLLOWUP_KE after a rekey
+//! by either side.
 //!
 //! ```text
 //!   IKE_SA_INIT ─> IKE_INTERMEDIATE, once for each ─> IKE_AUTH
-//!   rekey ─> agreed: `HalfMade` ─> IKE_FOLLOWUP_KE, once for each ─> `finish`
+//!   rekey ─> negotiated: `NegotiatedSa` ─> IKE_FOLLOWUP_KE, once for each ─> `install_sa`
 //! ```
 
 use crypto::kex::{Group, PrivateKey};
@@ -15,28 +15,28 @@ use crate::record::{EspSuite, IkeSuite, SharedSecrets, Side};
 use crate::types::{ChildSpi, MessageId, Millis, Spi};
 use crate::wire::{ExchangeType, Ke, Message, Notify, NotifyType, Payloads};
 
-use super::auth::FirstMessages;
-use super::sa::{Asked, IkeSa, Outstanding, Wish};
-use super::{Child, ChildPhase, Client, End, Event, Tunnel};
+use super::auth::InitTranscript;
+use super::sa::{IkeSa, Outstanding, QueuedRequest, RequestState};
+use super::{Child, ChildPhase, Client, EndReason, Event, Tunnel};
 
-/// Our part of a key exchange before IKE_AUTH.
-pub(super) struct Exchanging {
-    first: FirstMessages,
+/// The state of an outstanding IKE_INTERMEDIATE request.
+pub(super) struct PendingIntermediate {
+    first: InitTranscript,
     private: PrivateKey,
     request: Message,
 }
 
-/// An SA that is agreed on, without keys.
-pub(super) struct HalfMade {
+/// A negotiated SA that has no keys yet.
+pub(super) struct NegotiatedSa {
     pub sa: NewSa,
     pub nonce_i: Vec<u8>,
     pub nonce_r: Vec<u8>,
     pub secrets: SharedSecrets,
     pub done: usize,
-    /// Who has asked for it.
+    /// The side that requested it.
     pub side: Side,
-    /// The gateway has asked for the same, and its one stays.
-    pub loses: bool,
+    /// Whether it lost a rekey collision against the gateway's SA.
+    pub lost_collision: bool,
 }
 
 pub(super) enum NewSa {
@@ -48,17 +48,17 @@ pub(super) enum NewSa {
         local_ts: Vec<Selector>,
         remote_ts: Vec<Selector>,
     },
-    /// `crossed`: what the gateway's own exchange has made.
-    Ike { spi: Spi, peer_spi: Spi, suite: IkeSuite, crossed: Option<Spi> },
+    /// `collision` is the IKE SA created by the gateway's colliding rekey.
+    Ike { spi: Spi, peer_spi: Spi, suite: IkeSuite, collision: Option<Spi> },
 }
 
-/// Our part of a key exchange behind a rekey.
-pub(super) struct Following {
-    pub half_made: HalfMade,
+/// The state of an outstanding IKE_FOLLOWUP_KE request.
+pub(super) struct PendingFollowUp {
+    pub pending: NegotiatedSa,
     private: PrivateKey,
 }
 
-impl HalfMade {
+impl NegotiatedSa {
     pub fn next(&self) -> Option<Group> {
         let additional = match &self.sa {
             NewSa::Child { suite, .. } => suite.additional,
@@ -67,184 +67,193 @@ impl HalfMade {
         additional.groups().nth(self.done)
     }
 
-    pub fn wants_ike(&self) -> bool {
+    pub fn is_ike(&self) -> bool {
         matches!(self.sa, NewSa::Ike { .. })
     }
 }
 
-impl Following {
-    pub fn takes_place_of(&self, child: ChildSpi) -> bool {
-        matches!(self.half_made.sa, NewSa::Child { old, .. } if old == child)
+impl PendingFollowUp {
+    pub fn replaces(&self, child: ChildSpi) -> bool {
+        matches!(self.pending.sa, NewSa::Child { old, .. } if old == child)
     }
 }
 
 impl Client {
-    /// The next key exchange of a first IKE SA, or IKE_AUTH when there is none left.
+    /// Sends the next IKE_INTERMEDIATE request of the initial IKE SA, or IKE_AUTH if no key exchange is left.
     //= KE-4
-    pub(super) fn ask_next(&mut self, mut sa: IkeSa, first: FirstMessages, now: Millis, rng: &mut dyn Rng) {
+    pub(super) fn send_intermediate_or_auth(
+        &mut self,
+        mut sa: IkeSa,
+        first: InitTranscript,
+        now: Millis,
+        rng: &mut dyn Rng,
+    ) {
         let done = usize::try_from(sa.next_request().0 - 1).unwrap_or(usize::MAX);
         let Some(group) = sa.suite.additional.groups().nth(done) else {
-            return self.ask_auth(sa, first, now, rng);
+            return self.send_auth(sa, first, now, rng);
         };
         let private = PrivateKey::generate(group, rng);
         let payloads = Payloads::default().with(Ke::new(group, private.public()));
         let header = sa.header(ExchangeType::IKE_INTERMEDIATE, sa.next_request(), false);
         let request = Message { header, payloads: payloads.clone(), encrypted: None };
-        let asked = Asked::Exchange(Box::new(Exchanging { first, private, request }));
+        let asked = RequestState::Exchange(Box::new(PendingIntermediate { first, private, request }));
         match sa.request(header.exchange, payloads, asked, (&self.config.retransmit, now)) {
             Some(octets) => {
                 self.send(&octets);
                 self.sas.push(sa);
             }
-            None => self.finish(End::BadAnswer("the request could not be sealed")),
+            None => self.finish(EndReason::BadResponse("the request could not be sealed")),
         }
     }
 
-    /// The answer on the IKE SA `at`, which goes on under new keys.
+    /// Processes an IKE_INTERMEDIATE response and updates the keys of the IKE SA at index `at`.
     //= KE-4
-    pub(super) fn exchanged(
+    pub(super) fn handle_intermediate_response(
         &mut self,
         at: usize,
-        ours: Exchanging,
+        ours: PendingIntermediate,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) {
-        let Exchanging { mut first, private, request } = ours;
+        let PendingIntermediate { mut first, private, request } = ours;
         if let Some(error) = payloads.error() {
-            return self.finish(End::Refused(error.kind));
+            return self.finish(EndReason::Refused(error.kind));
         }
         let ke = payloads.ke().filter(|ke| ke.group.group() == Some(private.group()));
         let Some(shared) = ke.and_then(|ke| private.agree(&ke.data).ok()) else {
-            return self.finish(End::BadAnswer("no key exchange in IKE_INTERMEDIATE"));
+            return self.finish(EndReason::BadResponse("no key exchange in IKE_INTERMEDIATE"));
         };
         let old = self.sas.remove(at);
         let header = request.header;
         let response = Message { header: header.reply(), payloads: payloads.clone(), encrypted: None };
         let (asked, answered) = (request.in_clear(), response.in_clear());
-        first.int_auth = first.int_auth.and(old.suite.prf, &old.keys, header.message_id, &asked, &answered);
+        first.int_auth =
+            first.int_auth.with_exchange(old.suite.prf, &old.keys, header.message_id, &asked, &answered);
         let nonces = Nonces { initiator: &first.nonce_i, responder: &first.nonce_r };
         let keys = keys::updated(&old.keys, old.suite, &shared, nonces, old.spi, old.peer_spi);
         let next = old.next_request();
         match IkeSa::new((old.spi, old.peer_spi), true, old.suite, keys, next, rng) {
             Some(mut sa) => {
                 sa.len_max = old.len_max;
-                self.ask_next(sa, first, now, rng);
+                self.send_intermediate_or_auth(sa, first, now, rng);
             }
-            None => self.finish(End::BadAnswer("keys that do not fit the suite")),
+            None => self.finish(EndReason::BadResponse("keys do not match the suite")),
         }
     }
 
-    /// The gateway has agreed on an SA of ours, or has made one more key exchange for it.
+    /// Continues a locally initiated SA after a response: sends the next IKE_FOLLOWUP_KE request, or installs the SA.
     //= KE-6
     //= KE-8
-    pub(super) fn go_on(
+    pub(super) fn continue_as_initiator(
         &mut self,
         at: usize,
-        half_made: HalfMade,
+        pending: NegotiatedSa,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<(), &'static str> {
-        let Some(group) = half_made.next() else { return self.make(at, half_made, now, rng) };
-        if half_made.loses {
+        let Some(group) = pending.next() else { return self.install_sa(at, pending, now, rng) };
+        if pending.lost_collision {
             return Ok(());
         }
         self.sas[at].awaited = None;
-        let link =
-            payloads.notify(NotifyType::ADDITIONAL_KEY_EXCHANGE).ok_or("nothing links the exchanges")?;
+        let link = payloads
+            .notify(NotifyType::ADDITIONAL_KEY_EXCHANGE)
+            .ok_or("ADDITIONAL_KEY_EXCHANGE is missing")?;
         let private = PrivateKey::generate(group, rng);
         let payloads = Payloads::default().with(Ke::new(group, private.public())).with(link.clone());
-        let asked = Asked::FollowUp(Box::new(Following { half_made, private }));
+        let asked = RequestState::FollowUp(Box::new(PendingFollowUp { pending, private }));
         let retransmit = (&self.config.retransmit, now);
         let octets = self.sas[at].request(ExchangeType::IKE_FOLLOWUP_KE, payloads, asked, retransmit);
-        self.send(&octets.ok_or("an IKE SA is used up")?);
+        self.send(&octets.ok_or("IKE SA exhausted")?);
         Ok(())
     }
 
-    pub(super) fn followed(
+    pub(super) fn handle_follow_up_response(
         &mut self,
         at: usize,
-        ours: Following,
+        ours: PendingFollowUp,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<(), &'static str> {
-        let Following { mut half_made, private } = ours;
+        let PendingFollowUp { mut pending, private } = ours;
         if let Some(error) = payloads.error() {
-            self.out.events.push(Event::Refused { request: "further key exchange", notify: error.kind });
+            self.out.events.push(Event::Refused { request: "additional key exchange", notify: error.kind });
             return Ok(());
         }
         let ke =
             payloads.ke().filter(|ke| ke.group.group() == Some(private.group())).ok_or("KE is missing")?;
         let shared = private.agree(&ke.data).map_err(|_| "bad public value")?;
-        half_made.secrets = half_made.secrets.and(&shared);
-        half_made.done += 1;
-        self.go_on(at, half_made, payloads, now, rng)
+        pending.secrets = pending.secrets.with_additional(&shared);
+        pending.done += 1;
+        self.continue_as_initiator(at, pending, payloads, now, rng)
     }
 
-    /// We have agreed on an SA of the gateway's: it is made, or waits for one more key exchange.
+    /// Continues a gateway-initiated SA: installs it, or waits for the next key exchange.
     //= KE-6
-    pub(super) fn give(
+    pub(super) fn continue_as_responder(
         &mut self,
         at: usize,
-        half_made: HalfMade,
-        mut answer: Payloads,
+        pending: NegotiatedSa,
+        mut response: Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<Payloads, Notify> {
-        if half_made.next().is_none() {
-            let made = self.make(at, half_made, now, rng);
-            return made.map(|()| answer).map_err(|_| Notify::bare(NotifyType::INVALID_SYNTAX));
+        if pending.next().is_none() {
+            let made = self.install_sa(at, pending, now, rng);
+            return made.map(|()| response).map_err(|_| Notify::bare(NotifyType::INVALID_SYNTAX));
         }
         let mut link = vec![0; 4];
         rng.fill(&mut link);
-        answer.push(Notify::new(NotifyType::ADDITIONAL_KEY_EXCHANGE, link.clone()));
-        self.sas[at].awaited = Some((link, half_made));
-        Ok(answer)
+        response.push(Notify::new(NotifyType::ADDITIONAL_KEY_EXCHANGE, link.clone()));
+        self.sas[at].awaited = Some((link, pending));
+        Ok(response)
     }
 
-    /// The gateway's next key exchange.
+    /// Responds to an IKE_FOLLOWUP_KE request from the gateway.
     //= KE-7
-    pub(super) fn give_follow_up(
+    pub(super) fn handle_follow_up_request(
         &mut self,
         at: usize,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<Payloads, Notify> {
-        let told = payloads.notify(NotifyType::ADDITIONAL_KEY_EXCHANGE);
-        let awaited = self.sas[at].awaited.take_if(|(link, _)| told.is_some_and(|told| told.data == *link));
-        let (_, mut half_made) = awaited.ok_or(Notify::bare(NotifyType::STATE_NOT_FOUND))?;
+        let notify = payloads.notify(NotifyType::ADDITIONAL_KEY_EXCHANGE);
+        let awaited =
+            self.sas[at].awaited.take_if(|(link, _)| notify.is_some_and(|notify| notify.data == *link));
+        let (_, mut pending) = awaited.ok_or(Notify::bare(NotifyType::STATE_NOT_FOUND))?;
         let invalid = || Notify::bare(NotifyType::INVALID_SYNTAX);
-        let group = half_made.next().ok_or_else(invalid)?;
+        let group = pending.next().ok_or_else(invalid)?;
         let ke = payloads.ke().filter(|ke| ke.group.group() == Some(group)).ok_or_else(invalid)?;
         let (public, shared) = group.respond(&ke.data, rng).map_err(|_| invalid())?;
-        half_made.secrets = half_made.secrets.and(&shared);
-        half_made.done += 1;
-        self.give(at, half_made, Payloads::default().with(Ke::new(group, public)), now, rng)
+        pending.secrets = pending.secrets.with_additional(&shared);
+        pending.done += 1;
+        self.continue_as_responder(at, pending, Payloads::default().with(Ke::new(group, public)), now, rng)
     }
 
-    /// All keys are exchanged: the SA is there.
-    pub(super) fn make(
+    /// Derives the keys and installs the SA once all key exchanges are complete.
+    pub(super) fn install_sa(
         &mut self,
         at: usize,
-        half_made: HalfMade,
+        pending: NegotiatedSa,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<(), &'static str> {
-        match half_made.sa {
-            NewSa::Child { .. } => self.make_child(at, half_made, rng),
-            NewSa::Ike { .. } => self.make_ike(at, half_made, now, rng),
+        match pending.sa {
+            NewSa::Child { .. } => self.install_child(at, pending, rng),
+            NewSa::Ike { .. } => self.install_ike(at, pending, now, rng),
         }
     }
 
-    fn make_child(&mut self, at: usize, it: HalfMade, rng: &mut dyn Rng) -> Result<(), &'static str> {
+    fn install_child(&mut self, at: usize, it: NegotiatedSa, rng: &mut dyn Rng) -> Result<(), &'static str> {
         let (sa, ours) = (&self.sas[at], it.side == Side::Us);
         let nonces = Nonces { initiator: &it.nonce_i, responder: &it.nonce_r };
         let NewSa::Child { old, spi_in, spi_out, suite, local_ts, remote_ts } = it.sa else { return Ok(()) };
         let keys = keys::child(sa.suite.prf, &sa.keys.d, suite, &it.secrets, nonces, it.side);
-        let tunnel = Tunnel::new(spi_out, suite, &keys, rng).ok_or("keys that do not fit the suite")?;
+        let tunnel = Tunnel::new(spi_out, suite, &keys, rng).ok_or("keys do not match the suite")?;
         let child = Child {
             spi_in,
             spi_out,
@@ -253,49 +262,49 @@ impl Client {
             local_ts,
             remote_ts,
             tunnel,
-            phase: if it.loses { ChildPhase::Closing } else { ChildPhase::Live },
+            phase: if it.lost_collision { ChildPhase::Closing } else { ChildPhase::Live },
             waits_for_peer: !ours,
             unconfirmed: (!ours).then_some(sa.spi),
         };
         self.add_child(child, Some(old));
-        let goes = if it.loses { spi_in } else { old };
-        if let Some(child) = self.child_mut(goes) {
+        let redundant = if it.lost_collision { spi_in } else { old };
+        if let Some(child) = self.child_mut(redundant) {
             child.phase = if ours { ChildPhase::Closing } else { ChildPhase::Replaced };
             if ours {
-                self.sas[at].wish(Wish::DeleteChild(goes));
+                self.sas[at].enqueue(QueuedRequest::DeleteChild(redundant));
             }
         }
         Ok(())
     }
 
-    fn make_ike(
+    fn install_ike(
         &mut self,
         at: usize,
-        it: HalfMade,
+        it: NegotiatedSa,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<(), &'static str> {
         let (old, ours) = (&self.sas[at], it.side == Side::Us);
-        let NewSa::Ike { spi, peer_spi, suite, crossed } = it.sa else { return Ok(()) };
+        let NewSa::Ike { spi, peer_spi, suite, collision } = it.sa else { return Ok(()) };
         let nonces = Nonces { initiator: &it.nonce_i, responder: &it.nonce_r };
         let (spi_i, spi_r) = if ours { (spi, peer_spi) } else { (peer_spi, spi) };
         let keys = keys::rekeyed((old.suite.prf, &old.keys.d), suite, &it.secrets, nonces, spi_i, spi_r);
         let mut new = IkeSa::new((spi, peer_spi), ours, suite, keys, MessageId(0), rng)
-            .ok_or("keys that do not fit the suite")?;
+            .ok_or("keys do not match the suite")?;
         new.len_max = old.len_max;
-        let rekeying = matches!(&old.outstanding, Some(Outstanding { asked: Asked::RekeyIke(_), .. }));
-        if it.loses {
-            // Ours goes again; the gateway, whose SA stays, deletes the old one.
-            new.replaced(now);
-            new.wish(Wish::DeleteIke);
+        let rekeying = matches!(&old.outstanding, Some(Outstanding { state: RequestState::RekeyIke(_), .. }));
+        if it.lost_collision {
+            // Delete the redundant new SA. The gateway, whose SA survives, deletes the old one.
+            new.mark_replaced(now);
+            new.enqueue(QueuedRequest::DeleteIke);
         } else if ours {
-            // The gateway deletes its own.
-            self.sas.iter_mut().filter(|sa| Some(sa.spi) == crossed).for_each(|sa| sa.replaced(now));
-            new.wishes = self.replace(at, spi, now);
+            // The gateway deletes the redundant SA that it created.
+            self.sas.iter_mut().filter(|sa| Some(sa.spi) == collision).for_each(|sa| sa.mark_replaced(now));
+            new.queue = self.replace(at, spi, now);
             //= IK-73
-            self.sas[at].wish(Wish::DeleteIke);
+            self.sas[at].enqueue(QueuedRequest::DeleteIke);
         } else if it.done > 0 || !rekeying {
-            new.wishes = self.replace(at, spi, now);
+            new.queue = self.replace(at, spi, now);
         }
         self.sas.push(new);
         Ok(())

@@ -1,5 +1,5 @@
-//! IKE_AUTH as initiator: proofs both ways, a request for inner addresses, and the first child
-//! (RFC 7296, 1.2, 2.15, 2.19).
+//! IKE_AUTH as initiator: mutual authentication, the inner address request and the first Child SA (RFC 7296, 1.2, 2.15,
+//! 2.19).
 
 use std::net::IpAddr;
 
@@ -14,28 +14,28 @@ use crate::wire::{
     Proposal, Sa, Ts,
 };
 
-use super::eap::{LoggingIn, Means};
+use super::eap::{EapCredentials, EapState};
 use super::mobike::Mobility;
-use super::sa::{Asked, IkeSa, Wish};
-use super::{Child, ChildPhase, Client, End, Event, Tunnel, dialect, offer};
+use super::sa::{IkeSa, QueuedRequest, RequestState};
+use super::{Child, ChildPhase, Client, EndReason, Event, Tunnel, dialect, offer};
 
-/// The first messages as they were on the wire, and their nonces: what AUTH covers.
-pub(super) struct FirstMessages {
+/// The encoded IKE_SA_INIT messages and their nonces, which AUTH covers.
+pub(super) struct InitTranscript {
     pub request: Vec<u8>,
-    pub answer: Vec<u8>,
+    pub response: Vec<u8>,
     pub nonce_i: Vec<u8>,
     pub nonce_r: Vec<u8>,
-    /// What the gateway verifies digital signatures with.
+    /// The hashes that the gateway accepts in digital signatures.
     pub hashes: Vec<HashId>,
-    /// What AUTH covers of IKE_INTERMEDIATE.
+    /// The IntAuth value of the IKE_INTERMEDIATE exchanges, which AUTH covers.
     pub int_auth: IntAuth,
-    /// The gateway knows post-quantum pre-shared keys.
+    /// Whether the gateway supports post-quantum pre-shared keys.
     pub ppk: bool,
 }
 
-/// What the answer to our IKE_AUTH needs.
-pub(super) struct Authenticating {
-    pub first: FirstMessages,
+/// The state needed to process the IKE_AUTH response.
+pub(super) struct PendingAuth {
+    pub first: InitTranscript,
     spi_in: ChildSpi,
     offer: Sa,
     local_ts: Vec<Selector>,
@@ -45,10 +45,10 @@ impl Client {
     //= IK-42
     //= IK-43
     //= IK-62
-    pub(super) fn ask_auth(&mut self, mut sa: IkeSa, first: FirstMessages, now: Millis, rng: &mut dyn Rng) {
+    pub(super) fn send_auth(&mut self, mut sa: IkeSa, first: InitTranscript, now: Millis, rng: &mut dyn Rng) {
         let id_i = Id::new(&self.config.local_id);
-        let Some(proof) = self.proof(&sa, &first, &id_i) else {
-            return self.finish(End::BadAnswer("the gateway verifies no signature of our key"));
+        let Some(auth) = self.auth_payloads(&sa, &first, &id_i) else {
+            return self.finish(EndReason::BadResponse("the gateway accepts no signature scheme of our key"));
         };
         let spi_in = self.fresh_child_spi(rng);
         let offer = self.esp_offer(spi_in, false);
@@ -62,9 +62,9 @@ impl Client {
         if let Some(id) = &self.config.gateway_id {
             payloads.push(Payload::IdR(Id::new(id)));
         }
-        proof.iter().for_each(|payload| payloads.push(payload.clone()));
-        let alone = self.user.as_ref().is_some_and(Means::is_alone);
-        if alone {
+        auth.iter().for_each(|payload| payloads.push(payload.clone()));
+        let eap_only = self.user.as_ref().is_some_and(EapCredentials::is_eap_only);
+        if eap_only {
             payloads.push(Notify::bare(NotifyType::EAP_ONLY_AUTHENTICATION));
         }
         if let Some(config) = self.address_request() {
@@ -74,63 +74,66 @@ impl Client {
         payloads.push(offer.clone());
         payloads.push(Payload::TsI(Ts::new(local_ts.clone())));
         payloads.push(Payload::TsR(Ts::new(self.config.remote_ts.clone())));
-        if self.mobility != Mobility::Unwanted {
+        if self.mobility != Mobility::Disabled {
             payloads.push(Notify::bare(NotifyType::MOBIKE_SUPPORTED));
         }
-        let payloads = dialect::say(&self.config.dialect.auth, payloads);
-        let asked = Asked::Authentication(Box::new(Authenticating { first, spi_in, offer, local_ts }));
-        match sa.request(ExchangeType::IKE_AUTH, payloads, asked, (&self.config.retransmit, now)) {
+        let payloads = dialect::arrange(&self.config.dialect.auth, payloads);
+        let requested =
+            RequestState::Authentication(Box::new(PendingAuth { first, spi_in, offer, local_ts }));
+        match sa.request(ExchangeType::IKE_AUTH, payloads, requested, (&self.config.retransmit, now)) {
             Some(octets) => {
                 self.send(&octets);
                 self.sas.push(sa);
             }
-            None => self.finish(End::BadAnswer("the request could not be sealed")),
+            None => self.finish(EndReason::BadResponse("the request could not be sealed")),
         }
     }
 
-    /// The answer to IKE_AUTH on the IKE SA `at`.
+    /// Processes the IKE_AUTH response on the IKE SA at index `at`.
     //= IK-42
     //= IK-51
     //= IK-53
-    pub(super) fn authenticated(
+    pub(super) fn handle_auth_response(
         &mut self,
         at: usize,
-        asked: Authenticating,
+        requested: PendingAuth,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) {
         let sa = &self.sas[at];
-        let alone = self.user.as_ref().is_some_and(Means::is_alone) && payloads.auth().is_none();
-        if let Some(id_r) = payloads.id_r().filter(|_| alone && payloads.eap().is_some()) {
-            return self.log_in(at, LoggingIn::new(asked, id_r.clone()), payloads, now, rng);
+        let eap_only =
+            self.user.as_ref().is_some_and(EapCredentials::is_eap_only) && payloads.auth().is_none();
+        if let Some(id_r) = payloads.id_r().filter(|_| eap_only && payloads.eap().is_some()) {
+            return self.handle_eap(at, EapState::new(requested, id_r.clone()), payloads, now, rng);
         }
         if payloads.id_r().is_none() || payloads.auth().is_none() {
-            let refused = payloads.error().map(|notify| End::Refused(notify.kind));
-            return self.finish(refused.unwrap_or(End::BadAnswer("IDr or AUTH is missing")));
+            let refused = payloads.error().map(|notify| EndReason::Refused(notify.kind));
+            return self.finish(refused.unwrap_or(EndReason::BadResponse("IDr or AUTH is missing")));
         }
-        let Some(keys) = self.believes(sa, &asked.first, payloads, now) else {
-            self.sas[at].wishes.push_front(Wish::Reject);
+        let Some(keys) = self.verify_gateway(sa, &requested.first, payloads, now) else {
+            self.sas[at].queue.push_front(QueuedRequest::Reject);
             return;
         };
         self.sas[at].keys = keys;
         match payloads.id_r().filter(|_| self.user.is_some()) {
-            Some(id_r) => self.log_in(at, LoggingIn::new(asked, id_r.clone()), payloads, now, rng),
-            None => self.came_up(at, &asked, payloads, now, rng),
+            Some(id_r) => self.handle_eap(at, EapState::new(requested, id_r.clone()), payloads, now, rng),
+            None => self.complete_auth(at, &requested, payloads, now, rng),
         }
     }
 
-    /// Both sides are authenticated: what the gateway gives us of what we asked for.
-    pub(super) fn came_up(
+    /// Completes IKE_AUTH once both sides are authenticated: applies the leased addresses and installs the first Child
+    /// SA.
+    pub(super) fn complete_auth(
         &mut self,
         at: usize,
-        asked: &Authenticating,
+        requested: &PendingAuth,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) {
         let sa = &self.sas[at];
-        (self.up, self.heard) = (true, now);
+        (self.up, self.last_received) = (true, now);
         if self.mobility == Mobility::Announced && payloads.has_notify(NotifyType::MOBIKE_SUPPORTED) {
             self.mobility = Mobility::Agreed;
         }
@@ -143,11 +146,11 @@ impl Client {
             self.out.events.push(Event::Refused { request: "child", notify: error.kind });
             return;
         }
-        match self.first_child(at, asked, payloads, rng) {
+        match self.first_child(at, requested, payloads, rng) {
             Ok(child) => self.add_child(child, None),
             Err(what) => {
                 //= IK-39
-                self.sas[at].wish(Wish::DeleteIke);
+                self.sas[at].enqueue(QueuedRequest::DeleteIke);
                 self.out.events.push(Event::Refused { request: what, notify: NotifyType::INVALID_SYNTAX });
             }
         }
@@ -156,22 +159,22 @@ impl Client {
     fn first_child(
         &self,
         at: usize,
-        asked: &Authenticating,
+        requested: &PendingAuth,
         payloads: &Payloads,
         rng: &mut dyn Rng,
     ) -> Result<Child, &'static str> {
         let sa = &self.sas[at];
-        let answer = payloads.sa().ok_or("no SA payload for the child")?;
-        if !answer.answers(&asked.offer) {
-            return Err("the gateway took an ESP proposal that we did not offer");
+        let response = payloads.sa().ok_or("no SA payload for the Child SA")?;
+        if !response.matches_offer(&requested.offer) {
+            return Err("the gateway selected an ESP proposal that was not offered");
         }
-        let (suite, spi_out) = offer::esp_suite(answer).ok_or("an ESP proposal that we do not know")?;
-        let (local_ts, remote_ts) = narrowed(payloads, &asked.local_ts, &self.config.remote_ts)?;
-        let nonces = Nonces { initiator: &asked.first.nonce_i, responder: &asked.first.nonce_r };
+        let (suite, spi_out) = offer::esp_suite(response).ok_or("unsupported ESP proposal")?;
+        let (local_ts, remote_ts) = narrowed(payloads, &requested.local_ts, &self.config.remote_ts)?;
+        let nonces = Nonces { initiator: &requested.first.nonce_i, responder: &requested.first.nonce_r };
         let keys = keys::child(sa.suite.prf, &sa.keys.d, suite, &SharedSecrets::default(), nonces, Side::Us);
-        let tunnel = Tunnel::new(spi_out, suite, &keys, rng).ok_or("keys that do not fit the suite")?;
+        let tunnel = Tunnel::new(spi_out, suite, &keys, rng).ok_or("keys do not match the suite")?;
         Ok(Child {
-            spi_in: asked.spi_in,
+            spi_in: requested.spi_in,
             spi_out,
             suite,
             keys,
@@ -184,7 +187,7 @@ impl Client {
         })
     }
 
-    /// What we offer for a child. Groups go along only where a key exchange may.
+    /// Builds the offer for a Child SA. Groups are included only with `with_group`.
     pub(super) fn esp_offer(&self, spi_in: ChildSpi, with_group: bool) -> Sa {
         self.config.dialect.esp_offer(spi_in, with_group).unwrap_or_else(|| {
             let proposals = (1..).zip(&self.config.esp);
@@ -197,10 +200,11 @@ impl Client {
             return self.config.local_ts.clone();
         }
         let any = [("0.0.0.0", "255.255.255.255"), ("::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff")];
-        let asked = [self.config.ask_ip4, self.config.ask_ip6];
-        let everything = any.iter().zip(asked).filter(|(_, asked)| *asked).filter_map(|((start, end), _)| {
-            Some(Selector::addresses(start.parse().ok()?, end.parse().ok()?))
-        });
+        let requested = [self.config.ask_ip4, self.config.ask_ip6];
+        let everything =
+            any.iter().zip(requested).filter(|(_, requested)| *requested).filter_map(|((start, end), _)| {
+                Some(Selector::addresses(start.parse().ok()?, end.parse().ok()?))
+            });
         let everything: Vec<Selector> = everything.collect();
         if everything.is_empty() { vec![Selector::host(self.local.ip())] } else { everything }
     }
@@ -217,24 +221,24 @@ impl Client {
     }
 }
 
-/// The selectors of an answer, ours first; each must lie within what we asked for.
+/// Returns the local and remote selectors of a response, which must lie within the requested ones.
 pub(super) fn narrowed(
     payloads: &Payloads,
     local: &[Selector],
     remote: &[Selector],
 ) -> Result<(Vec<Selector>, Vec<Selector>), &'static str> {
     let (ts_i, ts_r) = payloads.ts_i().zip(payloads.ts_r()).ok_or("TSi or TSr is missing")?;
-    let within = |told: &Ts, asked: &[Selector]| {
-        !told.selectors.is_empty()
-            && told.selectors.iter().all(|selector| asked.iter().any(|wide| wide.covers(selector)))
+    let within = |granted: &Ts, requested: &[Selector]| {
+        !granted.selectors.is_empty()
+            && granted.selectors.iter().all(|selector| requested.iter().any(|wide| wide.covers(selector)))
     };
     if !within(ts_i, local) || !within(ts_r, remote) {
-        return Err("the gateway answered with wider selectors");
+        return Err("the gateway widened the traffic selectors");
     }
     Ok((ts_i.selectors.clone(), ts_r.selectors.clone()))
 }
 
-/// (addresses, name servers) of a CFG_REPLY.
+/// Returns the addresses and DNS servers in a CFG_REPLY.
 fn leased(payloads: &Payloads) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let (mut addresses, mut dns) = (Vec::new(), Vec::new());
     let reply = payloads.config().filter(|config| config.kind == ConfigType::CFG_REPLY);

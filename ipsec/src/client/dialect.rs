@@ -1,38 +1,38 @@
-//! How clients of other makers say the same. RFC 7296 leaves them what to offer besides, which notifies and vendor IDs to
-//! send, and the order of it all; and some have habits that it does not allow.
+//! Emulates other vendors' clients. RFC 7296 leaves open which extra proposals, notifies and vendor IDs to send, and in
+//! which order; some clients also violate it.
 //!
-//! The client composes its requests as always. Then a `Dialect` puts them into the other client's words, so that tests can
-//! replay what Windows says where there is no Windows.
+//! The client composes its requests as usual, and a `Dialect` then rewrites them, so that tests can reproduce a client
+//! such as Windows without running it.
 
 use crate::types::ChildSpi;
 use crate::wire::{Notify, NotifyType, Payload, PayloadType, Payloads, Proposal, Sa, TransformType};
 
-/// Whatever is empty here is said as we say it.
+/// The deviations of an emulated client. An empty field keeps the default behavior.
 #[derive(Clone, Debug, Default)]
 pub struct Dialect {
-    /// Offers with all that we do not know ourselves. What we know of them stands in `Config`, too.
+    /// The proposals to offer, including unsupported ones. The supported ones must also be in `Config`.
     pub ike: Vec<Proposal>,
-    /// With the groups of rekeys, which IKE_AUTH leaves out.
+    /// Includes the groups for rekeys, which IKE_AUTH omits.
     pub esp: Vec<Proposal>,
-    /// What IKE_SA_INIT and the first IKE_AUTH hold, in order.
-    pub init: Vec<Said>,
-    pub auth: Vec<Said>,
-    /// Rekeys a child with the selectors that it had asked for at first, not with those that were agreed.
-    pub widens: bool,
-    /// Rekeys its IKE SA with the one proposal that was taken, under the number that it had.
-    pub keeps_number: bool,
-    /// Takes no rekey of a child without a key exchange of its own.
-    pub insists: bool,
-    /// What the gateway hears when it begins the rekey of a child.
+    /// The payloads of IKE_SA_INIT and of the first IKE_AUTH request, in order.
+    pub init: Vec<PayloadSlot>,
+    pub auth: Vec<PayloadSlot>,
+    /// Rekeys a Child SA with the originally requested selectors instead of the negotiated ones.
+    pub widens_selectors: bool,
+    /// Rekeys the IKE SA with only the accepted proposal, under its original number.
+    pub keeps_proposal_number: bool,
+    /// Rejects a Child SA rekey that has no key exchange.
+    pub requires_pfs: bool,
+    /// The notify with which to reject gateway-initiated Child SA rekeys.
     pub refusal: Option<Notify>,
 }
 
-/// One place in a request.
+/// One position in a request.
 #[derive(Clone, Debug)]
-pub enum Said {
-    /// What the client has made of this type; nothing where it has made none.
+pub enum PayloadSlot {
+    /// The client's own payloads of this type, if any.
     Own(PayloadType),
-    /// The client's own notify of this type, else one without data.
+    /// The client's own notify of this type, or else one without data.
     Notify(NotifyType),
     Always(Payload),
 }
@@ -53,18 +53,20 @@ impl Dialect {
     }
 }
 
-/// The request in the order of `said`. A cookie stays in front, where RFC 7296, 2.6 wants it.
-pub(super) fn say(said: &[Said], made: Payloads) -> Payloads {
-    if said.is_empty() {
-        return made;
+/// Arranges the request's payloads according to `slots`. A cookie stays first, as RFC 7296, 2.6 requires.
+pub(super) fn arrange(slots: &[PayloadSlot], payloads: Payloads) -> Payloads {
+    if slots.is_empty() {
+        return payloads;
     }
-    let cookie = made.notify(NotifyType::COOKIE).cloned().map(Payload::from);
-    let said = said.iter().flat_map(|said| match said {
-        Said::Own(kind) => made.iter().filter(|payload| payload.kind() == *kind).cloned().collect(),
-        Said::Notify(kind) => {
-            vec![made.notify(*kind).cloned().unwrap_or_else(|| Notify::bare(*kind)).into()]
+    let cookie = payloads.notify(NotifyType::COOKIE).cloned().map(Payload::from);
+    let slots = slots.iter().flat_map(|slots| match slots {
+        PayloadSlot::Own(kind) => {
+            payloads.iter().filter(|payload| payload.kind() == *kind).cloned().collect()
         }
-        Said::Always(payload) => vec![payload.clone()],
+        PayloadSlot::Notify(kind) => {
+            vec![payloads.notify(*kind).cloned().unwrap_or_else(|| Notify::bare(*kind)).into()]
+        }
+        PayloadSlot::Always(payload) => vec![payload.clone()],
     });
-    cookie.into_iter().chain(said).collect()
+    cookie.into_iter().chain(slots).collect()
 }

@@ -1,8 +1,8 @@
-//! A user name and a password, by EAP-MSCHAPv2 inside IKE_AUTH (RFC 7296, 2.16); with a certificate it is `eap_tls`.
+//! Password authentication with EAP-MSCHAPv2 inside IKE_AUTH (RFC 7296, 2.16). For certificates, see `eap_tls`.
 //!
 //! ```text
-//!   IDi SAi2 TSi TSr ─> gateway proves itself ─> identity ─> answer to its challenge ─> it knows the password too
-//!     ─> EAP success ─> AUTH with the key that followed, both ways ─> up
+//!   IDi SAi2 TSi TSr ─> gateway AUTH ─> EAP identity ─> challenge response ─> authenticator response
+//!     ─> EAP success ─> AUTH with the MSK, both ways ─> up
 //! ```
 
 use crypto::Secret;
@@ -13,127 +13,130 @@ use crypto::tls::Version;
 
 use crate::ike::keys;
 use crate::types::Millis;
-use crate::wire::mschapv2::{Answer, Request, Response};
+use crate::wire::mschapv2::{ChallengeResponse, Request, Response};
 use crate::wire::{Auth, AuthMethod, Eap, EapCode, EapType, ExchangeType, Id, Payloads};
 
-use super::auth::{Authenticating, FirstMessages};
-use super::eap_tls::Talk;
-use super::sa::{Asked, Wish};
-use super::{Client, End};
+use super::auth::{InitTranscript, PendingAuth};
+use super::eap_tls::TlsSession;
+use super::sa::{QueuedRequest, RequestState};
+use super::{Client, EndReason};
 
-/// What a user proves itself with.
+/// A user's credentials.
 #[derive(Clone, Debug)]
 pub struct User {
-    /// May have a domain of Windows NT before it: `CORP\anna`.
+    /// May have a Windows domain prefix: `CORP\anna`.
     pub name: String,
     pub password: PasswordHash,
 }
 
-/// How a client does it that is a user.
+/// The client's EAP method and credentials.
 #[derive(Clone, Debug)]
-pub(super) enum Means {
+pub(super) enum EapCredentials {
     Password(User),
-    /// The one of its `Certificates`, in TLS.
+    /// EAP-TLS with the client's own certificate from `Certificates`.
     Certificate {
         name: String,
         version: Version,
-        alone: bool,
+        eap_only: bool,
     },
 }
 
-impl Means {
-    /// True for who needs no other proof of the gateway.
-    pub fn is_alone(&self) -> bool {
-        matches!(self, Means::Certificate { alone: true, .. })
+impl EapCredentials {
+    /// Returns whether EAP alone authenticates the gateway.
+    pub fn is_eap_only(&self) -> bool {
+        matches!(self, EapCredentials::Certificate { eap_only: true, .. })
     }
 }
 
-/// Between the proof of the gateway and our own.
-pub(super) struct LoggingIn {
-    asked: Authenticating,
-    /// Whom the gateway has proved to be, or will within EAP.
+/// The state of the EAP conversation within IKE_AUTH.
+pub(super) struct EapState {
+    pending_auth: PendingAuth,
+    /// The gateway's identity, authenticated already or later within EAP.
     pub id_r: Id,
-    /// Once the challenge is answered, or TLS over.
-    pub shared: Option<Shared>,
-    pub tls: Option<Talk>,
-    /// EAP is over, and our AUTH sent.
-    over: bool,
+    /// Set once the challenge is answered or the TLS handshake is complete.
+    pub secrets: Option<EapSecrets>,
+    pub tls: Option<TlsSession>,
+    /// Whether EAP is complete and the final AUTH has been sent.
+    auth_sent: bool,
 }
 
-/// What follows from a password and the challenges of both sides, or from TLS.
-pub(super) struct Shared {
+/// The secrets derived from the password and both challenges, or from TLS.
+pub(super) struct EapSecrets {
     pub key: Secret,
-    /// What the gateway says if it knows the password.
-    pub proof: String,
+    /// The authenticator response expected from the gateway.
+    pub authenticator_response: String,
 }
 
-impl LoggingIn {
-    pub fn new(asked: Authenticating, id_r: Id) -> LoggingIn {
-        LoggingIn { asked, id_r, shared: None, tls: None, over: false }
+impl EapState {
+    pub fn new(pending: PendingAuth, id_r: Id) -> EapState {
+        EapState { pending_auth: pending, id_r, secrets: None, tls: None, auth_sent: false }
     }
 }
 
 impl Client {
-    /// What the gateway says on the IKE SA `at` until both sides are authenticated.
+    /// Processes one IKE_AUTH response of the EAP conversation on the IKE SA at index `at`.
     //= IK-48
-    pub(super) fn log_in(
+    pub(super) fn handle_eap(
         &mut self,
         at: usize,
-        mut state: LoggingIn,
+        mut state: EapState,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) {
-        if state.over {
-            return self.logged_in(at, state, payloads, now, rng);
+        if state.auth_sent {
+            return self.handle_final_auth(at, state, payloads, now, rng);
         }
         if let Some(error) = payloads.error() {
-            return self.finish(End::Refused(error.kind));
+            return self.finish(EndReason::Refused(error.kind));
         }
-        let said = payloads.eap();
-        let answer: Option<Payloads> = said.and_then(|eap| match (eap.code, eap.method()) {
-            (EapCode::SUCCESS, _) => self.last_auth(at, &mut state),
-            (EapCode::REQUEST, Some((EapType::TLS, _))) if matches!(self.user, Some(Means::Password(_))) => {
+        let received = payloads.eap();
+        let answer: Option<Payloads> = received.and_then(|eap| match (eap.code, eap.method()) {
+            (EapCode::SUCCESS, _) => self.final_auth(at, &mut state),
+            (EapCode::REQUEST, Some((EapType::TLS, _)))
+                if matches!(self.user, Some(EapCredentials::Password(_))) =>
+            {
                 let nak = Eap::new(EapCode::RESPONSE, eap.identifier, EapType::NAK, &[EapType::MSCHAPV2.0]);
                 Some(Payloads::default().with(nak))
             }
             (EapCode::REQUEST, Some((method, content))) => {
-                let content = self.respond(method, content, &mut state, now, rng)?;
+                let content = self.respond_to_eap(method, content, &mut state, now, rng)?;
                 Some(Payloads::default().with(Eap::new(EapCode::RESPONSE, eap.identifier, method, &content)))
             }
             _ => None,
         });
         let Some(payloads) = answer else {
-            return self.finish(End::BadAnswer("EAP of a kind that we do not know, or without a proof"));
+            return self
+                .finish(EndReason::BadResponse("unsupported EAP message, or EAP authentication failed"));
         };
-        let asked = Asked::LogIn(Box::new(state));
+        let pending = RequestState::LogIn(Box::new(state));
         let retransmit = (&self.config.retransmit, now);
-        match self.sas[at].request(ExchangeType::IKE_AUTH, payloads, asked, retransmit) {
+        match self.sas[at].request(ExchangeType::IKE_AUTH, payloads, pending, retransmit) {
             Some(octets) => self.send(&octets),
-            None => self.finish(End::BadAnswer("the request could not be sealed")),
+            None => self.finish(EndReason::BadResponse("the request could not be sealed")),
         }
     }
 
-    /// The response to a request of a method.
+    /// Returns the response data for an EAP request.
     //= IK-50
-    fn respond(
+    fn respond_to_eap(
         &self,
         method: EapType,
         content: &[u8],
-        state: &mut LoggingIn,
+        state: &mut EapState,
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Option<Vec<u8>> {
         let user = match self.user.as_ref()? {
-            Means::Password(User { name, .. }) | Means::Certificate { name, .. }
+            EapCredentials::Password(User { name, .. }) | EapCredentials::Certificate { name, .. }
                 if method == EapType::IDENTITY =>
             {
                 return Some(name.clone().into_bytes());
             }
-            Means::Password(user) => user,
-            Means::Certificate { version, .. } => {
-                let heard = (method == EapType::TLS).then_some(content)?;
-                return self.respond_in_tls(heard, state, *version, now, rng);
+            EapCredentials::Password(user) => user,
+            EapCredentials::Certificate { version, .. } => {
+                let tls_data = (method == EapType::TLS).then_some(content)?;
+                return self.respond_to_tls(tls_data, state, *version, now, rng);
             }
         };
         let request = Request::parse(content).ok().filter(|_| method == EapType::MSCHAPV2)?;
@@ -142,64 +145,68 @@ impl Client {
                 let mut peer_challenge = [0; CHALLENGE_LEN];
                 rng.fill(&mut peer_challenge);
                 let name = user.name.clone().into_bytes();
-                let mut answer = Answer { id, peer_challenge, nt_response: [0; NT_RESPONSE_LEN], name };
+                let mut answer =
+                    ChallengeResponse { id, peer_challenge, nt_response: [0; NT_RESPONSE_LEN], name };
                 let challenges =
                     Challenges { authenticator: &challenge, peer: &peer_challenge, user: answer.user() };
                 let nt_response = challenges.nt_response(&user.password);
-                let proof = challenges.authenticator_response(&user.password, &nt_response);
-                state.shared = Some(Shared { key: session_key(&user.password, &nt_response), proof });
+                let authenticator_response = challenges.authenticator_response(&user.password, &nt_response);
+                state.secrets = Some(EapSecrets {
+                    key: session_key(&user.password, &nt_response),
+                    authenticator_response,
+                });
                 answer.nt_response = nt_response;
-                Response::Answer(answer)
+                Response::Challenge(answer)
             }
             Request::Success { text, .. } => {
-                let proof = state.shared.as_ref()?.proof.as_bytes();
-                let shown = text.split(|octet| *octet == b' ').next()?;
-                ct_eq(shown, proof).then_some(Response::Success)?
+                let authenticator_response = state.secrets.as_ref()?.authenticator_response.as_bytes();
+                let received = text.split(|octet| *octet == b' ').next()?;
+                ct_eq(received, authenticator_response).then_some(Response::Success)?
             }
-            // What follows is the end.
+            // The gateway ends the exchange after this acknowledgement.
             Request::Failure { .. } => Response::Failure,
         };
         Some(response.emit())
     }
 
-    fn last_auth(&self, at: usize, state: &mut LoggingIn) -> Option<Payloads> {
-        let (sa, first) = (&self.sas[at], &state.asked.first);
-        let key = &state.shared.as_ref()?.key;
+    fn final_auth(&self, at: usize, state: &mut EapState) -> Option<Payloads> {
+        let (sa, first) = (&self.sas[at], &state.pending_auth.first);
+        let key = &state.secrets.as_ref()?.key;
         let id_i = Id::new(&self.config.local_id).body();
-        let FirstMessages { request, nonce_r, int_auth, .. } = first;
+        let InitTranscript { request, nonce_r, int_auth, .. } = first;
         let auth = self.auth_with_ppk(sa, first, |pi| {
             let value = keys::auth_psk(sa.suite.prf, key, request, nonce_r, pi, &id_i, int_auth);
             Some(Auth { method: AuthMethod::SHARED_KEY, data: value.as_bytes().to_vec() })
         })?;
-        state.over = true;
+        state.auth_sent = true;
         Some(auth)
     }
 
-    /// The gateway has the key as well, or it is another one than at the beginning.
-    fn logged_in(
+    /// Verifies the gateway's final AUTH, which proves that it has the same MSK.
+    fn handle_final_auth(
         &mut self,
         at: usize,
-        state: LoggingIn,
+        state: EapState,
         payloads: &Payloads,
         now: Millis,
         rng: &mut dyn Rng,
     ) {
-        let (sa, first) = (&self.sas[at], &state.asked.first);
-        let proven = payloads.auth().zip(state.shared.as_ref()).and_then(|(auth, shared)| {
-            let keys = self.keys_of_answer(sa, first, payloads)?;
-            let FirstMessages { answer, nonce_i, int_auth, .. } = first;
+        let (sa, first) = (&self.sas[at], &state.pending_auth.first);
+        let verified = payloads.auth().zip(state.secrets.as_ref()).and_then(|(auth, shared)| {
+            let keys = self.response_keys(sa, first, payloads)?;
+            let InitTranscript { response, nonce_i, int_auth, .. } = first;
             let (prf, id_r) = (sa.suite.prf, state.id_r.body());
-            let value = keys::auth_psk(prf, &shared.key, answer, nonce_i, &keys.pr, &id_r, int_auth);
+            let value = keys::auth_psk(prf, &shared.key, response, nonce_i, &keys.pr, &id_r, int_auth);
             let fits = auth.method == AuthMethod::SHARED_KEY && ct_eq(value.as_bytes(), &auth.data);
             fits.then_some(keys)
         });
-        if let Some(keys) = proven {
+        if let Some(keys) = verified {
             self.sas[at].keys = keys;
-            return self.came_up(at, &state.asked, payloads, now, rng);
+            return self.complete_auth(at, &state.pending_auth, payloads, now, rng);
         }
         match payloads.error() {
-            Some(error) => self.finish(End::Refused(error.kind)),
-            None => self.sas[at].wishes.push_front(Wish::Reject),
+            Some(error) => self.finish(EndReason::Refused(error.kind)),
+            None => self.sas[at].queue.push_front(QueuedRequest::Reject),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! IKE_SA_INIT as initiator (RFC 7296, 1.2 and 2.6): again with a cookie, again with another group, in any order.
+//! IKE_SA_INIT as initiator (RFC 7296, 1.2 and 2.6), with retries for a cookie or another group, in any order.
 
 use crypto::kex::PrivateKey;
 use crypto::rng::Rng;
@@ -13,12 +13,12 @@ use crate::wire::{
     Auth, ExchangeType, Header, Ke, Message, Nonce, Notify, NotifyType, Payloads, Proposal, Sa,
 };
 
-use super::auth::FirstMessages;
+use super::auth::InitTranscript;
 use super::mobike::Mobility;
-use super::sa::{IkeSa, Repeat};
-use super::{Client, End, Ignored, dialect, offer};
+use super::sa::{IkeSa, Retransmission};
+use super::{Client, EndReason, Ignored, dialect, offer};
 
-/// Cookies and groups that we go along with before we give up.
+/// The maximum number of retries with a cookie or another group.
 const ROUNDS_MAX: u32 = 6;
 
 pub(super) struct Init {
@@ -28,13 +28,13 @@ pub(super) struct Init {
     cookie: Option<Notify>,
     rounds: u32,
     request: Vec<u8>,
-    pub repeat: Repeat,
+    pub repeat: Retransmission,
 }
 
 impl Client {
     pub(super) fn start(&mut self, now: Millis, rng: &mut dyn Rng) {
         let Some(first) = self.config.ike.first() else {
-            return self.finish(End::BadAnswer("no IKE proposal is configured"));
+            return self.finish(EndReason::BadResponse("no IKE proposal is configured"));
         };
         let private = PrivateKey::generate(first.group, rng);
         let spi = loop {
@@ -44,14 +44,14 @@ impl Client {
             }
         };
         let nonce = Nonce::random(rng);
-        self.ask_init(spi, nonce, private, None, 0, now);
+        self.send_init(spi, nonce, private, None, 0, now);
     }
 
-    /// Sends the request, the first time or once more with what the gateway asked for. Everything else stays as it
-    /// was, all proposals included: else somebody between us could choose for us.
+    /// Sends the request, initially or with the cookie or group that the gateway requested. Everything else stays
+    /// unchanged, including all proposals, to prevent a downgrade attack.
     //= IK-21
     //= IK-23
-    fn ask_init(
+    fn send_init(
         &mut self,
         spi: Spi,
         nonce: Nonce,
@@ -61,7 +61,7 @@ impl Client {
         now: Millis,
     ) {
         if rounds > ROUNDS_MAX {
-            return self.finish(End::TooManyRounds);
+            return self.finish(EndReason::TooManyRounds);
         }
         let header = Header {
             spi_i: spi,
@@ -75,7 +75,7 @@ impl Client {
         payloads.push(self.ike_offer(None));
         payloads.push(Ke::new(private.group(), private.public()));
         payloads.push(nonce.clone());
-        let detection = nat::notifies(spi, Spi(0), self.told_address(), self.gateway);
+        let detection = nat::notifies(spi, Spi(0), self.nat_detection_address(), self.gateway);
         detection.into_iter().for_each(|it| payloads.push(it));
         //= IK-29
         payloads.push(Notify::bare(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED));
@@ -88,9 +88,9 @@ impl Client {
         if self.config.ppk.is_some() {
             payloads.push(Notify::bare(NotifyType::USE_PPK));
         }
-        let payloads = dialect::say(&self.config.dialect.init, payloads);
+        let payloads = dialect::arrange(&self.config.dialect.init, payloads);
         let request = Message { header, payloads, encrypted: None }.emit();
-        let repeat = Repeat::new(request.clone(), &self.config.retransmit, now);
+        let repeat = Retransmission::new(request.clone(), &self.config.retransmit, now);
         self.send(&request);
         self.init = Some(Box::new(Init { spi, nonce, private, cookie, rounds, request, repeat }));
     }
@@ -103,7 +103,7 @@ impl Client {
         })
     }
 
-    pub(super) fn init_answer(
+    pub(super) fn handle_init_response(
         &mut self,
         header: &Header,
         datagram: &Datagram,
@@ -124,26 +124,27 @@ impl Client {
                 }
                 let Some(init) = self.init.take() else { return Err(Ignored::Unsolicited) };
                 let Init { spi, nonce, private, rounds, .. } = *init;
-                self.ask_init(spi, nonce, private, Some(cookie.clone()), rounds + 1, now);
+                self.send_init(spi, nonce, private, Some(cookie.clone()), rounds + 1, now);
                 return Ok(());
             }
             let Some(error) = payloads.error() else { return Err(Ignored::Malformed) };
             if error.kind == NotifyType::INVALID_KE_PAYLOAD {
-                return self.other_group(error, now, rng);
+                return self.retry_with_group(error, now, rng);
             }
-            self.finish(End::Refused(error.kind));
+            self.finish(EndReason::Refused(error.kind));
             return Ok(());
         }
-        match self.agree(header, datagram, payloads, now, rng) {
+        match self.complete_init(header, datagram, payloads, now, rng) {
             Ok(()) => {}
-            Err(what) => self.finish(End::BadAnswer(what)),
+            Err(what) => self.finish(EndReason::BadResponse(what)),
         }
         Ok(())
     }
 
-    /// The gateway wants another group: ours, if we offered it. Else somebody tries to weaken us.
+    /// Retries with the group that the gateway requested. A group that was not offered is ignored as a possible
+    /// downgrade attack.
     //= IK-23
-    fn other_group(&mut self, error: &Notify, now: Millis, rng: &mut dyn Rng) -> Result<(), Ignored> {
+    fn retry_with_group(&mut self, error: &Notify, now: Millis, rng: &mut dyn Rng) -> Result<(), Ignored> {
         let group = error.group().and_then(|id| id.group());
         let Some(init) = self.init.as_ref() else { return Err(Ignored::Unsolicited) };
         let offered = |suite: &IkeProposal| Some(suite.group) == group;
@@ -156,14 +157,15 @@ impl Client {
         let private = PrivateKey::generate(suite.group, rng);
         let Some(init) = self.init.take() else { return Err(Ignored::Unsolicited) };
         let Init { spi, nonce, cookie, rounds, .. } = *init;
-        self.ask_init(spi, nonce, private, cookie, rounds + 1, now);
+        self.send_init(spi, nonce, private, cookie, rounds + 1, now);
         Ok(())
     }
 
-    /// The answer proper: makes the keys, moves to the NAT traversal port where needed, and asks for authentication.
+    /// Processes a successful response: derives the keys, switches to the NAT traversal port if needed, and sends the
+    /// next request.
     //= IK-28
     //= IK-39
-    fn agree(
+    fn complete_init(
         &mut self,
         header: &Header,
         datagram: &Datagram,
@@ -171,24 +173,24 @@ impl Client {
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<(), &'static str> {
-        let init = self.init.take().ok_or("nothing was asked")?;
-        let answer = payloads.sa().ok_or("no SA payload")?;
+        let init = self.init.take().ok_or("no request is outstanding")?;
+        let response = payloads.sa().ok_or("no SA payload")?;
         let (Some(ke), Some(nonce)) = (payloads.ke(), payloads.nonce()) else {
             return Err("KE or Nr is missing");
         };
         if header.spi_r.is_zero() {
             return Err("the gateway's SPI is zero");
         }
-        if !answer.answers(&self.ike_offer(None)) {
-            return Err("the gateway took what we did not offer");
+        if !response.matches_offer(&self.ike_offer(None)) {
+            return Err("the gateway selected a proposal that was not offered");
         }
-        let suite = offer::ike_suite(answer).ok_or("the gateway took what we do not know")?;
-        let knows = payloads.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED);
-        if !suite.additional.is_none() && !knows {
-            return Err("the gateway took key exchanges that it has no messages for");
+        let suite = offer::ike_suite(response).ok_or("the gateway selected an unsupported proposal")?;
+        let supports_intermediate = payloads.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED);
+        if !suite.additional.is_none() && !supports_intermediate {
+            return Err("the gateway selected additional key exchanges without IKE_INTERMEDIATE support");
         }
         if ke.group.group() != Some(suite.group) || init.private.group() != suite.group {
-            return Err("KE of another group than the proposal's");
+            return Err("the KE group differs from the proposal's");
         }
         if !nonce.fits(suite.prf) {
             return Err("nonce too short for the PRF");
@@ -200,13 +202,13 @@ impl Client {
             nat::detect(header, payloads, datagram.local, datagram.peer);
         self.nat_t = gateway_behind_nat || we_behind_nat || self.config.encapsulate;
         //= IK-101
-        if self.nat_t || self.mobility != Mobility::Unwanted {
+        if self.nat_t || self.mobility != Mobility::Disabled {
             (self.local, self.gateway) = (self.config.local_nat_t, self.config.gateway_nat_t);
         }
         let hashes = payloads.notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
-        let first = FirstMessages {
+        let first = InitTranscript {
             request: init.request,
-            answer: datagram.octets.clone(),
+            response: datagram.octets.clone(),
             nonce_i: init.nonce.0,
             nonce_r: nonce.0.clone(),
             hashes: hashes.map(|notify| notify.hashes().collect()).unwrap_or_default(),
@@ -214,15 +216,15 @@ impl Client {
             ppk: payloads.has_notify(NotifyType::USE_PPK),
         };
         let mut sa = IkeSa::new((init.spi, header.spi_r), true, suite, keys, MessageId(1), rng)
-            .ok_or("keys that do not fit the suite")?;
+            .ok_or("keys do not match the suite")?;
         //= IK-106
         sa.len_max = payloads.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED).then_some(self.len_max);
-        self.ask_next(sa, first, now, rng);
+        self.send_intermediate_or_auth(sa, first, now, rng);
         Ok(())
     }
 }
 
-/// Only what is no secret.
+/// Omits secrets.
 impl std::fmt::Debug for Init {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Init({}, {:?}, round {})", self.spi, self.private.group(), self.rounds)

@@ -1,7 +1,7 @@
-//! MOBIKE, as initiator: we have another address, and the tunnel goes along (RFC 4555).
+//! MOBIKE as initiator: moves the tunnel to a new local address (RFC 4555).
 //!
 //! ```text
-//!   Order::Move(address) ─> all that we send leaves from there ─> UPDATE_SA_ADDRESSES ─> answered: Event::Moved
+//!   ClientCommand::Move(address) ─> send from the new address ─> UPDATE_SA_ADDRESSES ─> response: Event::Moved
 //! ```
 
 use std::net::SocketAddr;
@@ -12,25 +12,25 @@ use crate::ike::nat;
 use crate::spec::COOKIE2_LEN_MIN;
 use crate::wire::{ExchangeType, Notify, NotifyType, Payloads};
 
-use super::sa::Asked;
-use super::{Client, End, Event};
+use super::sa::RequestState;
+use super::{Client, EndReason, Event};
 
-/// Whether the gateway follows us to another address.
+/// The state of MOBIKE negotiation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mobility {
-    Unwanted,
+    Disabled,
     Announced,
     Agreed,
 }
 
 impl Client {
-    /// To be called before the first answer comes: our address may change later.
+    /// Enables MOBIKE. Call this before the first response arrives.
     pub fn announce_mobike(&mut self) {
         self.mobility = Mobility::Announced;
     }
 
-    /// All that we send leaves from `local` now. False, and nothing changes: the gateway would not follow.
-    pub(super) fn leave_from(&mut self, local: SocketAddr) -> bool {
+    /// Switches the source address to `local`. Returns false and changes nothing unless MOBIKE was negotiated.
+    pub(super) fn move_to(&mut self, local: SocketAddr) -> bool {
         let agreed = self.mobility == Mobility::Agreed;
         if agreed {
             self.local = local;
@@ -38,32 +38,37 @@ impl Client {
         agreed
     }
 
-    /// Our address as NAT detection tells it: without a port of ours the gateway finds a NAT in between.
+    /// Returns the local address for NAT detection. To force encapsulation its port is zero, so that the gateway
+    /// detects a NAT.
     //= IK-27
-    pub(super) fn told_address(&self) -> SocketAddr {
-        let mut told = self.local;
+    pub(super) fn nat_detection_address(&self) -> SocketAddr {
+        let mut claimed = self.local;
         if self.config.encapsulate {
-            told.set_port(0);
+            claimed.set_port(0);
         }
-        told
+        claimed
     }
 
     //= IK-102
-    pub(super) fn compose_update(&self, at: usize, rng: &mut dyn Rng) -> (ExchangeType, Payloads, Asked) {
+    pub(super) fn compose_update(
+        &self,
+        at: usize,
+        rng: &mut dyn Rng,
+    ) -> (ExchangeType, Payloads, RequestState) {
         let mut cookie = vec![0; COOKIE2_LEN_MIN];
         rng.fill(&mut cookie);
         let (spi_i, spi_r) = self.sas[at].spis();
         let mut payloads = Payloads::default().with(Notify::bare(NotifyType::UPDATE_SA_ADDRESSES));
-        let detection = nat::notifies(spi_i, spi_r, self.told_address(), self.gateway);
+        let detection = nat::notifies(spi_i, spi_r, self.nat_detection_address(), self.gateway);
         detection.into_iter().for_each(|notify| payloads.push(notify));
         payloads.push(Notify::new(NotifyType::COOKIE2, cookie.clone()));
-        (ExchangeType::INFORMATIONAL, payloads, Asked::Update { cookie })
+        (ExchangeType::INFORMATIONAL, payloads, RequestState::Update { cookie })
     }
 
     //= IK-103
-    pub(super) fn updated(&mut self, cookie: &[u8], payloads: &Payloads) {
-        if payloads.notify(NotifyType::COOKIE2).is_none_or(|told| told.data != cookie) {
-            return self.finish(End::BadAnswer("another COOKIE2 than ours"));
+    pub(super) fn handle_update_response(&mut self, cookie: &[u8], payloads: &Payloads) {
+        if payloads.notify(NotifyType::COOKIE2).is_none_or(|claimed| claimed.data != cookie) {
+            return self.finish(EndReason::BadResponse("COOKIE2 does not match"));
         }
         self.out.events.push(match payloads.error() {
             Some(error) => Event::Refused { request: "address update", notify: error.kind },

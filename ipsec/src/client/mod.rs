@@ -1,17 +1,16 @@
-//! A client of a gateway: the initiator of IKE_SA_INIT and IKE_AUTH, with a pre-shared key, certificates or a password,
-//! sans-IO.
+//! A sans-IO IKEv2 client: initiates IKE_SA_INIT and IKE_AUTH with a pre-shared key, certificates or a password.
 //!
-//! It is what `pontoon demo` connects with, and what load and fault tests are made of. It replicates nothing and
-//! shares with the engine in `ike` only the wire formats and the key derivation, so that each checks the other.
+//! `pontoon demo` and the load and fault tests use it. It replicates nothing, and shares only the wire formats and key
+//! derivation with the engine in `ike`, so that each checks the other.
 //!
 //! ```text
-//!   Client::new ─> Init ──IKE_SA_INIT──> further key exchanges ──> IKE_AUTH ──> up ──> down
-//!                   ^ cookie, other group │                                      │ liveness, rekeys, deletes, both ways
-//!                   └─────────────────────┘                                      └ seal / open: ESP in tunnel mode
+//!   Client::new ─> Init ──IKE_SA_INIT──> additional key exchanges ──> IKE_AUTH ──> up ──> down
+//!                   ^ cookie, other group │                                         │ liveness, rekeys, deletes, both ways
+//!                   └─────────────────────┘                                         └ seal / open: ESP in tunnel mode
 //! ```
 //!
-//! The caller's contract: give every datagram with IKE in it to `handle`, call `timeout` when `next_timeout` has
-//! come, and send what `Output` holds after each call. ESP packets go through `seal` and `open`.
+//! The caller must pass every IKE datagram to `handle`, call `timeout` at `next_timeout`, and send the datagrams in the
+//! `Output` of each call. ESP packets go through `seal` and `open`.
 
 mod additional_ke;
 mod auth;
@@ -29,7 +28,7 @@ mod sa;
 mod tunnel;
 
 pub use authentication::Certificates;
-pub use dialect::{Dialect, Said};
+pub use dialect::{Dialect, PayloadSlot};
 pub use eap::User;
 pub use ppk::Ppk;
 pub use tunnel::Tunnel;
@@ -48,53 +47,53 @@ use crate::record::{ChildKeys, EspSuite, IkeKeys, IkeSuite};
 use crate::types::{ChildSpi, Millis, Spi};
 use crate::wire::{ExchangeType, Header, NotifyType};
 
-use eap::Means;
+use eap::EapCredentials;
 use init::Init;
 use mobike::Mobility;
-use sa::{IkeSa, Repeat, Standing, Wish};
+use sa::{IkePhase, IkeSa, QueuedRequest, Retransmission};
 
-/// What the client is and what it wants.
+/// The client's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where we write from and to at first, and after the move that NAT traversal asks for.
+    /// The initial addresses, and those used after switching to the NAT traversal port.
     pub local: SocketAddr,
     pub gateway: SocketAddr,
     pub local_nat_t: SocketAddr,
     pub gateway_nat_t: SocketAddr,
     pub local_id: Identity,
-    /// Sent as IDr, and what the gateway must then prove to be; `None` takes any that knows the secret.
+    /// Sent as IDr; the gateway must authenticate as this identity. `None` accepts any identity that authenticates.
     pub gateway_id: Option<Identity>,
     pub psk: Secret,
     pub ppk: Option<Ppk>,
-    /// Best first. The first one's group goes into the KE payload.
+    /// In order of preference. The KE payload uses the first proposal's group.
     pub ike: Vec<IkeProposal>,
     pub esp: Vec<EspProposal>,
-    /// Ask for an inner address of this family.
+    /// Whether to request an inner address of this family.
     pub ask_ip4: bool,
     pub ask_ip6: bool,
-    /// Empty: everything of the families asked for, which the gateway narrows to what it leases.
+    /// If empty, all addresses of the requested families, which the gateway narrows to the leased ones.
     pub local_ts: Vec<Selector>,
     pub remote_ts: Vec<Selector>,
-    /// Pretend to be behind a NAT, so that ESP travels in UDP and needs no raw socket.
+    /// Pretends to be behind a NAT, so that ESP is UDP-encapsulated and needs no raw socket.
     pub encapsulate: bool,
     pub initial_contact: bool,
     pub retransmit: Retransmit,
-    /// Silence after which liveness is asked for; 0 never.
+    /// The idle time before a liveness check; 0 disables it.
     pub dpd_ms: u64,
-    /// Speak as another maker's client.
+    /// Emulation of another vendor's client.
     pub dialect: Dialect,
 }
 
-/// Fits into the 1,280 octets of every IPv6 path, behind the headers of IPv6 and UDP and the marker.
+/// Fits the 1,280-octet minimum IPv6 MTU, after the IPv6 and UDP headers and the non-ESP marker.
 const LEN_MAX: usize = 1_228;
 
-/// How an unanswered request is repeated.
+/// The retransmission schedule for requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Retransmit {
     pub first_ms: u64,
-    /// Each wait in percent of the one before.
+    /// Each interval as a percentage of the previous one.
     pub percent: u64,
-    /// Repetitions before the gateway counts as gone.
+    /// The number of retransmissions before the gateway is considered dead.
     pub tries: u32,
 }
 
@@ -108,7 +107,7 @@ impl Default for Retransmit {
     }
 }
 
-/// What a call has brought about.
+/// The datagrams and events that a call produced.
 #[derive(Debug, Default)]
 pub struct Output {
     pub datagrams: Vec<Datagram>,
@@ -117,7 +116,7 @@ pub struct Output {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// Authenticated both ways. `addresses`: what the gateway leased to us.
+    /// Both sides are authenticated. `addresses` are those leased by the gateway.
     Up {
         spi: Spi,
         gateway_spi: Spi,
@@ -136,49 +135,49 @@ pub enum Event {
         old: Spi,
         new: Spi,
     },
-    /// The gateway has said no to a request of ours, the first child included.
+    /// The gateway rejected a request, or the first Child SA.
     Refused {
         request: &'static str,
         notify: NotifyType,
     },
-    /// An answer to a liveness check.
+    /// The gateway responded to a liveness check.
     Alive,
-    /// The gateway knows of our new address.
+    /// The gateway accepted the new address.
     Moved,
     /// The last event.
-    Down(End),
+    Down(EndReason),
 }
 
-/// Why there is no connection any more, or why none came up.
+/// The reason that the connection ended or failed to come up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum EndReason {
     /// The gateway refused IKE_SA_INIT or IKE_AUTH.
     Refused(NotifyType),
-    /// The gateway did not prove to know the secret, or to be who it should be.
+    /// The gateway failed to authenticate, or has the wrong identity.
     NotAuthentic,
-    /// Its answer does not fit what we offered.
-    BadAnswer(&'static str),
-    /// Cookies and other groups, one after the other, without end.
+    /// The gateway's response is invalid or does not match the offer.
+    BadResponse(&'static str),
+    /// The gateway kept requesting cookies or other groups.
     TooManyRounds,
-    /// A request stayed unanswered.
+    /// A request timed out.
     Silent,
     GatewayDeleted,
     WeDeleted,
 }
 
-/// What the caller may ask of a client that is up. Requests wait for each other: the window is one.
+/// A command for an established client. Requests are queued, because the window size is one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum ClientCommand {
     Liveness,
     RekeyChild(ChildSpi),
     RekeyIke,
     DeleteChild(ChildSpi),
     Delete,
-    /// We have this address now instead of the one before: for a gateway that follows (RFC 4555).
+    /// Switches to this local address, if the gateway supports MOBIKE (RFC 4555).
     Move(SocketAddr),
 }
 
-/// Why a datagram was not taken. It changed nothing.
+/// The reason for ignoring a datagram. The client's state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ignored {
     Malformed,
@@ -188,7 +187,7 @@ pub enum Ignored {
     Unsolicited,
 }
 
-/// A child SA of ours.
+/// A Child SA of the client.
 #[derive(Debug)]
 pub struct Child {
     pub spi_in: ChildSpi,
@@ -199,19 +198,20 @@ pub struct Child {
     pub remote_ts: Vec<Selector>,
     pub tunnel: Tunnel,
     phase: ChildPhase,
-    /// The gateway asked for it: we send on it once the gateway does, or the old one goes (RFC 7296, 2.8).
+    /// Set on a gateway-initiated SA, which is not used for sending until the gateway uses it or the old one goes (RFC
+    /// 7296, 2.8).
     waits_for_peer: bool,
-    /// The IKE SA on which we answered the gateway's request for this child, until something shows that the answer
-    /// has come: before, the child does not exist for the gateway, and we cannot ask for its rekey.
+    /// The IKE SA that carried the response creating this Child SA, until the gateway is known to have received it.
+    /// Before that, the Child SA may not exist at the gateway and must not be rekeyed.
     unconfirmed: Option<Spi>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChildPhase {
     Live,
-    /// The gateway rekeyed it and will delete it; a rekey of ours would come too late.
+    /// The gateway rekeyed it and will delete it, so it must not be rekeyed locally.
     Replaced,
-    /// Our Delete for it is asked for or under way: nothing is sent on it.
+    /// A local Delete is queued or outstanding. Nothing is sent on it.
     Closing,
 }
 
@@ -219,12 +219,12 @@ enum ChildPhase {
 pub struct Client {
     config: Config,
     certificates: Certificates,
-    /// Proves itself by EAP instead of by key or certificate.
-    user: Option<Means>,
-    /// The longest message that we send whole to a gateway that takes fragments.
+    /// The EAP credentials, if the client authenticates with EAP.
+    user: Option<EapCredentials>,
+    /// The longest message sent unfragmented to a gateway that supports fragmentation.
     len_max: usize,
     init: Option<Box<Init>>,
-    /// The newest last. Older ones wait for their Delete.
+    /// Newest last. Older ones await deletion.
     sas: Vec<IkeSa>,
     children: Vec<Child>,
     addresses: Vec<IpAddr>,
@@ -233,21 +233,21 @@ pub struct Client {
     nat_t: bool,
     mobility: Mobility,
     up: bool,
-    /// The group that the gateway asked for in a rekey.
+    /// The group that the gateway requested in a rekey.
     preferred: Option<Group>,
-    heard: Millis,
-    end: Option<End>,
+    last_received: Millis,
+    end: Option<EndReason>,
     out: Output,
 }
 
 impl Client {
-    /// Starts to connect: the output holds the first request.
+    /// Starts connecting. The output contains the first request.
     pub fn new(config: Config, now: Millis, rng: &mut dyn Rng) -> (Client, Output) {
-        Client::with(config, Certificates::default(), now, rng)
+        Client::with_certificates(config, Certificates::default(), now, rng)
     }
 
-    /// The same with certificates, ours or the gateway's or both.
-    pub fn with(
+    /// Like `new`, with certificates for the client, the gateway or both.
+    pub fn with_certificates(
         config: Config,
         certificates: Certificates,
         now: Millis,
@@ -265,107 +265,109 @@ impl Client {
             children: Vec::new(),
             addresses: Vec::new(),
             nat_t: false,
-            mobility: Mobility::Unwanted,
+            mobility: Mobility::Disabled,
             up: false,
             preferred: None,
-            heard: now,
+            last_received: now,
             end: None,
             out: Output::default(),
         };
         client.start(now, rng);
-        let output = client.take();
+        let output = client.take_output();
         (client, output)
     }
 
-    /// From now on messages longer than `len_max` octets are cut into fragments, for a path that carries no more.
-    pub fn cut_at(&mut self, len_max: usize) {
+    /// Fragments subsequent messages that are longer than `len_max` octets.
+    pub fn set_max_message_len(&mut self, len_max: usize) {
         self.len_max = len_max;
     }
 
-    /// To be called before the first answer comes: we are this user, and the gateway has a certificate.
+    /// Authenticates as `user` with EAP-MSCHAPv2; the gateway uses a certificate. Call this before the first response
+    /// arrives.
     pub fn log_in_as(&mut self, user: User) {
-        self.user = Some(Means::Password(user));
+        self.user = Some(EapCredentials::Password(user));
     }
 
-    /// The same with our own certificate, by EAP-TLS. `alone`: the gateway need not prove itself otherwise (RFC 5998).
-    pub fn log_in_by_tls(&mut self, name: &str, version: Version, alone: bool) {
-        self.user = Some(Means::Certificate { name: name.to_owned(), version, alone });
+    /// Like `log_in_as`, with EAP-TLS. With `eap_only`, the gateway need not send an AUTH payload first (RFC 5998).
+    pub fn log_in_with_tls(&mut self, name: &str, version: Version, eap_only: bool) {
+        self.user = Some(EapCredentials::Certificate { name: name.to_owned(), version, eap_only });
     }
 
-    /// One datagram with IKE in it, without the marker.
+    /// Processes one IKE datagram, without the non-ESP marker.
     pub fn handle(&mut self, datagram: &Datagram, now: Millis, rng: &mut dyn Rng) -> Result<Output, Ignored> {
         let (header, _) = Header::parse(&datagram.octets).map_err(|_| Ignored::Malformed)?;
         if self.end.is_some() {
             return Err(Ignored::UnknownSpi);
         }
         if header.exchange == ExchangeType::IKE_SA_INIT {
-            self.init_answer(&header, datagram, now, rng)?;
+            self.handle_init_response(&header, datagram, now, rng)?;
         } else {
-            self.protected(&header, datagram, now, rng)?;
+            self.handle_protected(&header, datagram, now, rng)?;
         }
-        self.pump(now, rng);
-        Ok(self.take())
+        self.send_queued(now, rng);
+        Ok(self.take_output())
     }
 
-    /// Something is due.
+    /// Runs the timers that are due.
     pub fn timeout(&mut self, now: Millis, rng: &mut dyn Rng) -> Output {
         if self.end.is_none() {
             self.retransmit(now);
-            let silent = self.config.dpd_ms > 0 && self.heard.after(self.config.dpd_ms) <= now;
+            let silent = self.config.dpd_ms > 0 && self.last_received.after(self.config.dpd_ms) <= now;
             if silent && let Some(sa) = self.current() {
-                sa.wish(Wish::Liveness);
+                sa.enqueue(QueuedRequest::Liveness);
             }
-            self.pump(now, rng);
+            self.send_queued(now, rng);
         }
-        self.take()
+        self.take_output()
     }
 
-    /// When `timeout` wants to be called next.
+    /// Returns when `timeout` should be called next.
     pub fn next_timeout(&self) -> Option<Millis> {
         if self.end.is_some() {
             return None;
         }
         let init = self.init.as_ref().map(|init| init.repeat.at);
-        let requests = self.sas.iter().filter_map(|sa| sa.outstanding.as_ref()).map(|asked| asked.repeat.at);
+        let requests =
+            self.sas.iter().filter_map(|sa| sa.outstanding.as_ref()).map(|request| request.repeat.at);
         let waiting = self.sas.iter().filter(|sa| sa.outstanding.is_none());
-        let leftovers = waiting.filter_map(|sa| sa.leftover);
+        let leftovers = waiting.filter_map(|sa| sa.delete_at);
         let next = requests.chain(init).chain(leftovers).min();
         let idle = next.is_none() && self.config.dpd_ms > 0;
-        next.or(idle.then(|| self.heard.after(self.config.dpd_ms)))
+        next.or(idle.then(|| self.last_received.after(self.config.dpd_ms)))
     }
 
-    /// Asks for something; it is done once the requests before it are answered. False: there is no such SA, or the
-    /// gateway may not know it yet.
-    pub fn order(&mut self, order: Order, now: Millis, rng: &mut dyn Rng) -> (bool, Output) {
+    /// Queues a command behind the earlier requests. Returns false if the SA does not exist or the gateway may not know
+    /// it yet.
+    pub fn command(&mut self, command: ClientCommand, now: Millis, rng: &mut dyn Rng) -> (bool, Output) {
         let known = |spi: ChildSpi| self.children.iter().any(|child| child.spi_in == spi);
-        let wish = match order {
-            Order::Liveness => Wish::Liveness,
-            Order::RekeyIke => Wish::RekeyIke,
-            Order::Delete => Wish::DeleteIke,
-            Order::RekeyChild(spi) if self.rekeyable(spi) => Wish::RekeyChild(spi),
-            Order::DeleteChild(spi) if known(spi) => Wish::DeleteChild(spi),
-            Order::Move(local) if self.leave_from(local) => Wish::Update,
-            Order::RekeyChild(_) | Order::DeleteChild(_) | Order::Move(_) => {
+        let queued = match command {
+            ClientCommand::Liveness => QueuedRequest::Liveness,
+            ClientCommand::RekeyIke => QueuedRequest::RekeyIke,
+            ClientCommand::Delete => QueuedRequest::DeleteIke,
+            ClientCommand::RekeyChild(spi) if self.can_rekey(spi) => QueuedRequest::RekeyChild(spi),
+            ClientCommand::DeleteChild(spi) if known(spi) => QueuedRequest::DeleteChild(spi),
+            ClientCommand::Move(local) if self.move_to(local) => QueuedRequest::Update,
+            ClientCommand::RekeyChild(_) | ClientCommand::DeleteChild(_) | ClientCommand::Move(_) => {
                 return (false, Output::default());
             }
         };
         let up = self.is_up();
         let Some(sa) = self.current().filter(|_| up) else { return (false, Output::default()) };
-        sa.wish(wish);
-        self.pump(now, rng);
-        (true, self.take())
+        sa.enqueue(queued);
+        self.send_queued(now, rng);
+        (true, self.take_output())
     }
 
-    /// Authenticated, and not yet ended.
+    /// Returns whether the client is authenticated and has not ended.
     pub fn is_up(&self) -> bool {
         self.up && self.end.is_none()
     }
 
-    pub fn ended(&self) -> Option<End> {
+    pub fn ended(&self) -> Option<EndReason> {
         self.end
     }
 
-    /// What the gateway leased to us.
+    /// Returns the addresses leased by the gateway.
     pub fn addresses(&self) -> &[IpAddr] {
         &self.addresses
     }
@@ -374,84 +376,85 @@ impl Client {
         &self.children
     }
 
-    /// (local, gateway): where messages and encapsulated packets go now.
+    /// Returns the current local and gateway addresses for IKE and UDP-encapsulated ESP.
     pub fn path(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.gateway)
     }
 
-    /// True when ESP travels in UDP.
+    /// Returns whether ESP is UDP-encapsulated.
     pub fn encapsulates(&self) -> bool {
         self.nat_t
     }
 
-    /// The IKE SAs with their keys, for decoding a capture: (our SPI, the gateway's, suite, keys).
+    /// Returns the local SPI, gateway SPI, suite and keys of each IKE SA, for decoding a capture.
     pub fn ike_keys(&self) -> impl Iterator<Item = (Spi, Spi, IkeSuite, &IkeKeys)> {
         self.sas.iter().map(|sa| (sa.spi, sa.peer_spi, sa.suite, &sa.keys))
     }
 
-    /// Seals an inner packet into `out`, which is overwritten, as an ESP packet of the child that carries traffic
-    /// now. False: there is none, or its numbers are used up.
+    /// Overwrites `out` with the ESP packet for `inner`, using the current Child SA. Returns false if there is none or
+    /// its sequence numbers are exhausted.
     pub fn seal(&mut self, inner: &[u8], out: &mut Vec<u8>) -> bool {
-        self.sending().is_some_and(|child| child.tunnel.seal(inner, out))
+        self.outbound_child().is_some_and(|child| child.tunnel.seal(inner, out))
     }
 
-    /// Opens an ESP packet in place. `None`: unknown SPI, replayed, or not authentic. An empty inner packet was a
-    /// dummy.
+    /// Opens an ESP packet in place. Returns `None` for an unknown SPI, a replay or a failed integrity check, and an
+    /// empty slice for a dummy packet.
     pub fn open<'a>(&mut self, packet: &'a mut [u8], now: Millis) -> Option<&'a [u8]> {
         let spi = crate::wire::esp::Packet::new(packet).ok()?.spi();
         let child = self.children.iter_mut().find(|child| child.spi_in == spi)?;
         let inner = child.tunnel.open(packet)?;
         (child.waits_for_peer, child.unconfirmed) = (false, None);
-        self.heard = now;
+        self.last_received = now;
         Some(inner)
     }
 
-    /// The newest child that may send; one that the gateway asked for only after the gateway has used it.
-    fn sending(&mut self) -> Option<&mut Child> {
+    /// Returns the newest Child SA that may send, preferring those that do not wait for the gateway's first packet.
+    fn outbound_child(&mut self) -> Option<&mut Child> {
         let ready = self.children.iter().rposition(|child| child.may_send() && !child.waits_for_peer);
         let any = || self.children.iter().rposition(Child::may_send);
         let at = ready.or_else(any)?;
         self.children.get_mut(at)
     }
 
-    /// The IKE SA that new requests go on.
+    /// Returns the IKE SA for new requests.
     fn current(&mut self) -> Option<&mut IkeSa> {
-        self.sas.iter_mut().rev().find(|sa| sa.standing == Standing::Live)
+        self.sas.iter_mut().rev().find(|sa| sa.phase == IkePhase::Live)
     }
 
-    /// Repeats what is unanswered. An IKE SA whose place another one took may go in silence; the last one may not.
+    /// Retransmits outstanding requests. A timeout drops a replaced IKE SA silently, but ends the connection on a live
+    /// one.
     //= IK-18
     fn retransmit(&mut self, now: Millis) {
         let retransmit = self.config.retransmit;
         let (local, gateway) = (self.local, self.gateway);
         let mut out = Vec::new();
-        let mut answers = |repeat: &mut Repeat| match (repeat.at <= now, repeat) {
+        let mut keep_trying = |repeat: &mut Retransmission| match (repeat.at <= now, repeat) {
             (false, _) => true,
             (true, repeat) => {
-                let octets = repeat.again(&retransmit, now);
-                out.extend(octets.iter().flat_map(|octets| Datagram::each(local, gateway, octets)));
+                let octets = repeat.retry(&retransmit, now);
+                out.extend(octets.iter().flat_map(|octets| Datagram::split(local, gateway, octets)));
                 octets.is_some()
             }
         };
-        let mut silent = self.init.as_mut().is_some_and(|init| !answers(&mut init.repeat));
+        let mut silent = self.init.as_mut().is_some_and(|init| !keep_trying(&mut init.repeat));
         self.sas.retain_mut(|sa| {
-            let alive = sa.outstanding.as_mut().is_none_or(|asked| answers(&mut asked.repeat));
-            silent |= !alive && sa.standing == Standing::Live;
+            let alive = sa.outstanding.as_mut().is_none_or(|request| keep_trying(&mut request.repeat));
+            silent |= !alive && sa.phase == IkePhase::Live;
             alive
         });
         self.out.datagrams.extend(out);
         if silent {
-            self.finish(End::Silent);
+            self.finish(EndReason::Silent);
         }
         for sa in self.sas.iter_mut().filter(|sa| sa.outstanding.is_none()) {
-            if sa.leftover.is_some_and(|at| at <= now) {
-                sa.wish(Wish::DeleteIke);
+            if sa.delete_at.is_some_and(|at| at <= now) {
+                sa.enqueue(QueuedRequest::DeleteIke);
             }
         }
     }
 
-    /// The first reason wins.
-    fn finish(&mut self, end: End) {
+    /// Ends the connection, keeping the first reason.
+    fn finish(&mut self, end: EndReason) {
         if self.end.is_some() {
             return;
         }
@@ -477,9 +480,9 @@ impl Client {
         self.children.push(child);
     }
 
-    /// True when we may ask for the rekey of this child. While the gateway may still wait for our answer to a rekey
-    /// of its own we do not: it would ask for what it finds gone.
-    fn rekeyable(&self, spi_in: ChildSpi) -> bool {
+    /// Returns whether this Child SA may be rekeyed. It may not while the gateway could still be waiting for the
+    /// response to its own rekey, because the gateway would then request an SA that no longer exists.
+    fn can_rekey(&self, spi_in: ChildSpi) -> bool {
         let live = |child: &Child| child.spi_in == spi_in && child.phase == ChildPhase::Live;
         self.children.iter().any(live) && !self.children.iter().any(|child| child.unconfirmed.is_some())
     }
@@ -498,10 +501,10 @@ impl Client {
     }
 
     fn send(&mut self, octets: &[u8]) {
-        self.out.datagrams.extend(Datagram::each(self.local, self.gateway, octets));
+        self.out.datagrams.extend(Datagram::split(self.local, self.gateway, octets));
     }
 
-    fn take(&mut self) -> Output {
+    fn take_output(&mut self) -> Output {
         std::mem::take(&mut self.out)
     }
 }

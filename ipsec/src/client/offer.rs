@@ -1,4 +1,4 @@
-//! Offers and answers as the client sees them: what an answer means, and what it takes of the gateway's offers.
+//! Proposal handling in the client: interprets the gateway's responses and selects from its offers.
 
 use crypto::cipher::Protection;
 
@@ -7,34 +7,34 @@ use crate::record::{EspSuite, IkeSuite};
 use crate::types::ChildSpi;
 use crate::wire::{Proposal, ProtocolId, Sa, Transform, TransformType};
 
-/// The suite of an answer with one proposal for an IKE SA.
-pub(super) fn ike_suite(answer: &Sa) -> Option<IkeSuite> {
-    let taken = answer.accepted().filter(|taken| taken.protocol == ProtocolId::IKE)?;
+/// Returns the IKE suite of a response with one proposal.
+pub(super) fn ike_suite(response: &Sa) -> Option<IkeSuite> {
+    let accepted = response.accepted().filter(|accepted| accepted.protocol == ProtocolId::IKE)?;
     Some(IkeSuite {
-        protection: protection(taken)?,
-        prf: taken.single(TransformType::PRF)?.as_prf()?,
-        group: taken.single(TransformType::KE)?.as_group()?,
-        additional: taken.additional()?,
+        protection: protection(accepted)?,
+        prf: accepted.single(TransformType::PRF)?.as_prf()?,
+        group: accepted.single(TransformType::KE)?.as_group()?,
+        additional: accepted.additional()?,
     })
 }
 
-/// The suite of an answer with one proposal for a child, and the gateway's SPI.
-pub(super) fn esp_suite(answer: &Sa) -> Option<(EspSuite, ChildSpi)> {
-    let taken = answer.accepted().filter(|taken| taken.protocol == ProtocolId::ESP)?;
-    let group = match taken.single(TransformType::KE) {
+/// Returns the ESP suite and the gateway's SPI from a response with one proposal.
+pub(super) fn esp_suite(response: &Sa) -> Option<(EspSuite, ChildSpi)> {
+    let accepted = response.accepted().filter(|accepted| accepted.protocol == ProtocolId::ESP)?;
+    let group = match accepted.single(TransformType::KE) {
         Some(transform) if transform.is_none() => None,
         Some(transform) => Some(transform.as_group()?),
-        None if taken.has(TransformType::KE) => return None,
+        None if accepted.has(TransformType::KE) => return None,
         None => None,
     };
-    let esn = taken.single(TransformType::SN)?.as_esn()?;
-    let additional = taken.additional()?;
-    Some((EspSuite { protection: protection(taken)?, esn, group, additional }, taken.child_spi()?))
+    let esn = accepted.single(TransformType::SN)?.as_esn()?;
+    let additional = accepted.additional()?;
+    Some((EspSuite { protection: protection(accepted)?, esn, group, additional }, accepted.child_spi()?))
 }
 
-fn protection(taken: &Proposal) -> Option<Protection> {
-    let cipher = taken.single(TransformType::ENCR)?.as_cipher()?;
-    let integ = match taken.single(TransformType::INTEG) {
+fn protection(accepted: &Proposal) -> Option<Protection> {
+    let cipher = accepted.single(TransformType::ENCR)?.as_cipher()?;
+    let integ = match accepted.single(TransformType::INTEG) {
         Some(transform) if transform.is_none() => None,
         Some(transform) => Some(transform.as_integ()?),
         None => None,
@@ -42,25 +42,26 @@ fn protection(taken: &Proposal) -> Option<Protection> {
     Protection::new(cipher, integ)
 }
 
-/// True when this suite can be taken of a proposal.
-pub(super) fn holds(proposal: &Proposal, suite: &IkeSuite) -> bool {
-    take(proposal, &Proposal::ike(0, None, &IkeProposal::from(*suite)).transforms).is_some()
+/// Returns whether `suite` can be selected from `proposal`.
+pub(super) fn offers(proposal: &Proposal, suite: &IkeSuite) -> bool {
+    select(proposal, &Proposal::ike(0, None, &IkeProposal::from(*suite)).transforms).is_some()
 }
 
-/// What we take of the gateway's offer for an IKE rekey.
-pub(super) fn take_ike(ours: &[IkeProposal], offer: &Sa) -> Option<Proposal> {
+/// Selects a proposal from the gateway's offer for an IKE rekey.
+pub(super) fn select_ike(ours: &[IkeProposal], offer: &Sa) -> Option<Proposal> {
     ours.iter().find_map(|suite| {
         let wanted = Proposal::ike(0, None, suite).transforms;
         offer
             .proposals
             .iter()
             .filter(|proposal| proposal.protocol == ProtocolId::IKE)
-            .find_map(|proposal| take(proposal, &wanted))
+            .find_map(|proposal| select(proposal, &wanted))
     })
 }
 
-/// What we take of the gateway's offer for a child in CREATE_CHILD_SA: with our group if it offers that, else without.
-pub(super) fn take_esp(ours: &[EspProposal], offer: &Sa) -> Option<Proposal> {
+/// Selects a proposal from the gateway's CREATE_CHILD_SA offer: with the configured group if offered, otherwise
+/// without.
+pub(super) fn select_esp(ours: &[EspProposal], offer: &Sa) -> Option<Proposal> {
     let variants = ours.iter().flat_map(|suite| {
         let groups = [(suite.group, suite.additional), (None, AdditionalKe::NONE)];
         let numbers = suite.esn.map_or(vec![true, false], |esn| vec![esn]);
@@ -76,14 +77,14 @@ pub(super) fn take_esp(ours: &[EspProposal], offer: &Sa) -> Option<Proposal> {
             .proposals
             .iter()
             .filter(|proposal| proposal.protocol == ProtocolId::ESP)
-            .find_map(|proposal| take(proposal, &wanted))
+            .find_map(|proposal| select(proposal, &wanted))
     })
 }
 
-/// The proposal cut down to `wanted`, when it offers all of that and demands no other type of transform.
+/// Reduces the proposal to `wanted`, if it offers all of those transforms and requires no other transform type.
 //= IK-32
 //= IK-33
-fn take(proposal: &Proposal, wanted: &[Transform]) -> Option<Proposal> {
+fn select(proposal: &Proposal, wanted: &[Transform]) -> Option<Proposal> {
     let offered = wanted.iter().all(|transform| proposal.transforms.contains(transform));
     let demanded = proposal.transforms.iter().all(|transform| {
         wanted.iter().any(|ours| ours.kind == transform.kind)

@@ -1,4 +1,4 @@
-//! A post-quantum pre-shared key in IKE_AUTH (RFC 8784), where the gateway knows such keys.
+//! Post-quantum pre-shared keys in IKE_AUTH (RFC 8784), if the gateway supports them.
 
 use crypto::Secret;
 
@@ -7,29 +7,29 @@ use crate::record::IkeKeys;
 use crate::wire::{Auth, Notify, NotifyType, Payloads};
 
 use super::Client;
-use super::auth::FirstMessages;
+use super::auth::InitTranscript;
 use super::sa::IkeSa;
 
 #[derive(Clone, Debug)]
 pub struct Ppk {
-    /// What the gateway finds it by.
+    /// The PPK_ID by which the gateway looks it up.
     pub id: String,
     pub key: Secret,
-    /// Without it there is no connection.
+    /// Whether the connection fails without it.
     pub required: bool,
 }
 
 impl Client {
-    /// Our AUTH, which `sign` makes of SK_pi, and what the gateway must know of the key.
+    /// Returns the AUTH payload, which `sign` computes from SK_pi, and the PPK notifies.
     //= PP-2
     //= PP-3
     pub(super) fn auth_with_ppk(
         &self,
         sa: &IkeSa,
-        first: &FirstMessages,
+        first: &InitTranscript,
         sign: impl Fn(&Secret) -> Option<Auth>,
     ) -> Option<Payloads> {
-        let Some((ppk, mixed)) = self.mixed(sa, first) else {
+        let Some((ppk, mixed)) = self.mix_ppk(sa, first) else {
             return Some(Payloads::default().with(sign(&sa.keys.pi)?));
         };
         let named = Notify::ppk_identity(ppk.id.as_bytes());
@@ -40,20 +40,20 @@ impl Client {
         Some(payloads)
     }
 
-    /// The keys that the gateway's AUTH follows from. `None`: it has not the key that we want of it.
-    pub(super) fn keys_of_answer(
+    /// Returns the keys for verifying the gateway's AUTH, or `None` if the gateway did not use a required PPK.
+    pub(super) fn response_keys(
         &self,
         sa: &IkeSa,
-        first: &FirstMessages,
-        answer: &Payloads,
+        first: &InitTranscript,
+        response: &Payloads,
     ) -> Option<IkeKeys> {
-        match self.mixed(sa, first).filter(|_| answer.has_notify(NotifyType::PPK_IDENTITY)) {
+        match self.mix_ppk(sa, first).filter(|_| response.has_notify(NotifyType::PPK_IDENTITY)) {
             Some((_, mixed)) => Some(mixed),
             None => self.config.ppk.as_ref().is_none_or(|ppk| !ppk.required).then(|| sa.keys.clone()),
         }
     }
 
-    fn mixed(&self, sa: &IkeSa, first: &FirstMessages) -> Option<(&Ppk, IkeKeys)> {
+    fn mix_ppk(&self, sa: &IkeSa, first: &InitTranscript) -> Option<(&Ppk, IkeKeys)> {
         let ppk = self.config.ppk.as_ref().filter(|_| first.ppk)?;
         Some((ppk, keys::mixed(sa.suite.prf, &sa.keys, &ppk.key)))
     }

@@ -1,4 +1,4 @@
-//! One IKE SA of the client: keys, window of one in each direction, and requests that wait for their turn.
+//! One IKE SA of the client: its keys, a window of one in each direction, and its request queue.
 
 use std::collections::VecDeque;
 
@@ -8,85 +8,85 @@ use crypto::rng::Rng;
 
 use crate::record::{IkeKeys, IkeSuite};
 use crate::types::{ChildSpi, MessageId, Millis, Spi};
-use crate::wire::{ExchangeType, Gathering, Header, Message, OpenError, ParseError, Payloads, Sa};
+use crate::wire::{ExchangeType, Header, Message, OpenError, ParseError, Payloads, Reassembly, Sa};
 
-use super::additional_ke::{Exchanging, Following, HalfMade};
-use super::auth::Authenticating;
-use super::eap::LoggingIn;
+use super::additional_ke::{NegotiatedSa, PendingFollowUp, PendingIntermediate};
+use super::auth::PendingAuth;
+use super::eap::EapState;
 use super::{Ignored, Retransmit};
 
-/// How long an IKE SA that another one has replaced waits for its Delete before we ask for one. The gateway may be out of reach
-/// for a while, and still needs the old one then, for our answer to its rekey.
+/// How long a replaced IKE SA waits for the gateway's Delete before the client sends one. The gateway may be
+/// unreachable for a while, and then still needs the old SA to get the response to its rekey.
 const REPLACED_MS: u64 = 120_000;
 
-/// The keys of an IKE SA live in one process and never outlast it: one epoch is enough.
+/// The keys of an IKE SA never leave this process, so one epoch is enough.
 const EPOCH: u32 = 0;
 
 pub(super) struct IkeSa {
     pub spi: Spi,
     pub peer_spi: Spi,
-    /// We sent the first message of this IKE SA; after a rekey by the gateway we did not.
-    pub ours: bool,
+    /// Whether the client is the original initiator. False after a gateway-initiated rekey.
+    pub is_initiator: bool,
     pub suite: IkeSuite,
     pub keys: IkeKeys,
-    pub standing: Standing,
-    /// When we ask for the Delete that did not come, once it is `Replaced`.
-    pub leftover: Option<Millis>,
+    pub phase: IkePhase,
+    /// When to send a Delete for a `Replaced` SA that the gateway has not deleted.
+    pub delete_at: Option<Millis>,
     pub outstanding: Option<Outstanding>,
-    pub wishes: VecDeque<Wish>,
-    /// What is longer is cut into fragments; `None`: the gateway takes none.
+    pub queue: VecDeque<QueuedRequest>,
+    /// The length above which messages are fragmented; `None` if the gateway does not support fragmentation.
     pub len_max: Option<usize>,
-    /// What the gateway has asked for and that wants one more key exchange, and how it is told from others.
-    pub awaited: Option<(Vec<u8>, HalfMade)>,
+    /// The link data and state of a gateway-initiated SA that awaits another key exchange.
+    pub awaited: Option<(Vec<u8>, NegotiatedSa)>,
     seal: SealKey,
     open: OpenKey,
-    /// Fragments of a request or a response, and its message ID.
-    partial: Option<(bool, MessageId, Gathering)>,
+    /// The message being reassembled: whether it is a response, its message ID, and its fragments.
+    partial: Option<(bool, MessageId, Reassembly)>,
     next_request: MessageId,
     expected: MessageId,
     last_reply: Option<(MessageId, Vec<u8>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum IkePhase {
     Live,
-    /// Another one took its place; it waits for its Delete.
+    /// Replaced by a rekey, and awaiting deletion.
     Replaced,
 }
 
-/// What is asked for once the request before it is answered.
+/// A request that waits for the window to become free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum QueuedRequest {
     Liveness,
     RekeyChild(ChildSpi),
     RekeyIke,
     DeleteChild(ChildSpi),
     DeleteIke,
-    /// The gateway is to know our new address.
+    /// Notifies the gateway of the new address.
     Update,
-    /// The gateway did not authenticate: it is told so, once.
+    /// Notifies the gateway, once, that its authentication failed.
     Reject,
 }
 
-impl Wish {
+impl QueuedRequest {
     pub fn changes_sas(self) -> bool {
-        matches!(self, Wish::RekeyChild(_) | Wish::RekeyIke | Wish::DeleteChild(_))
+        matches!(self, QueuedRequest::RekeyChild(_) | QueuedRequest::RekeyIke | QueuedRequest::DeleteChild(_))
     }
 }
 
-/// A request that is not answered yet.
+/// A request that awaits its response.
 pub(super) struct Outstanding {
     pub message_id: MessageId,
-    pub asked: Asked,
-    pub repeat: Repeat,
+    pub state: RequestState,
+    pub repeat: Retransmission,
 }
 
-/// What a request wanted, with all that its answer needs.
-pub(super) enum Asked {
-    Authentication(Box<Authenticating>),
-    LogIn(Box<LoggingIn>),
-    Exchange(Box<Exchanging>),
-    FollowUp(Box<Following>),
+/// The purpose of a request, with the state needed to process its response.
+pub(super) enum RequestState {
+    Authentication(Box<PendingAuth>),
+    LogIn(Box<EapState>),
+    Exchange(Box<PendingIntermediate>),
+    FollowUp(Box<PendingFollowUp>),
     Liveness,
     DeleteIke,
     DeleteChild(ChildSpi),
@@ -102,8 +102,9 @@ pub(super) struct RekeyChild {
     pub nonce: Vec<u8>,
     pub private: Option<PrivateKey>,
     pub offer: Sa,
-    /// The gateway rekeyed the same child meanwhile: the lower nonce of its exchange, and our SPI of what it made.
-    pub crossed: Option<(Vec<u8>, ChildSpi)>,
+    /// Set on a rekey collision: the lower nonce of the gateway's exchange, and the local SPI of the SA that it
+    /// created.
+    pub collision: Option<(Vec<u8>, ChildSpi)>,
 }
 
 pub(super) struct RekeyIke {
@@ -111,26 +112,26 @@ pub(super) struct RekeyIke {
     pub nonce: Vec<u8>,
     pub private: PrivateKey,
     pub offer: Sa,
-    /// As above, with our SPI of the IKE SA that the gateway's exchange made.
-    pub crossed: Option<(Vec<u8>, Spi)>,
+    /// As in `RekeyChild`, with the local SPI of the IKE SA that the gateway's exchange created.
+    pub collision: Option<(Vec<u8>, Spi)>,
 }
 
-/// Octets that are sent again, unchanged, until they are answered (RFC 7296, 2.1).
-pub(super) struct Repeat {
+/// A request that is retransmitted unchanged until a response arrives (RFC 7296, 2.1).
+pub(super) struct Retransmission {
     pub at: Millis,
     octets: Vec<u8>,
     wait_ms: u64,
     tries: u32,
 }
 
-impl Repeat {
-    pub fn new(octets: Vec<u8>, retransmit: &Retransmit, now: Millis) -> Repeat {
-        Repeat { at: now.after(retransmit.first_ms), octets, wait_ms: retransmit.first_ms, tries: 0 }
+impl Retransmission {
+    pub fn new(octets: Vec<u8>, retransmit: &Retransmit, now: Millis) -> Retransmission {
+        Retransmission { at: now.after(retransmit.first_ms), octets, wait_ms: retransmit.first_ms, tries: 0 }
     }
 
-    /// The same octets once more; `None` when it was tried often enough.
+    /// Returns the request for retransmission, or `None` once the tries are exhausted.
     //= IK-14
-    pub fn again(&mut self, retransmit: &Retransmit, now: Millis) -> Option<Vec<u8>> {
+    pub fn retry(&mut self, retransmit: &Retransmit, now: Millis) -> Option<Vec<u8>> {
         if self.tries >= retransmit.tries {
             return None;
         }
@@ -141,28 +142,28 @@ impl Repeat {
     }
 }
 
-/// What a message that came in is to its IKE SA.
-pub(super) enum Came {
-    /// A new request with what it holds, or why its inside could not be read.
+/// The classification of a message received on an IKE SA.
+pub(super) enum Received {
+    /// A new request: its payloads, or the error from parsing them.
     Request(Result<Payloads, ParseError>),
-    /// The request before, again: the same reply goes out.
+    /// A retransmitted request, with the stored response to resend.
     Repeated(Vec<u8>),
-    Answer(Outstanding, Result<Payloads, ParseError>),
-    /// A fragment; the others are awaited.
-    Part,
+    Response(Outstanding, Result<Payloads, ParseError>),
+    /// A fragment of a message that is still incomplete.
+    Fragment,
 }
 
 impl IkeSa {
-    /// `None` when the keys do not fit the suite, which would be a fault of ours.
+    /// Returns `None` if the keys do not match the suite, which would be an internal error.
     pub fn new(
         (spi, peer_spi): (Spi, Spi),
-        ours: bool,
+        is_initiator: bool,
         suite: IkeSuite,
         keys: IkeKeys,
         first_request: MessageId,
         rng: &mut dyn Rng,
     ) -> Option<IkeSa> {
-        let (sent, received) = if ours {
+        let (sent, received) = if is_initiator {
             (keys.sent_by_initiator(), keys.sent_by_responder())
         } else {
             (keys.sent_by_responder(), keys.sent_by_initiator())
@@ -173,13 +174,13 @@ impl IkeSa {
         Some(IkeSa {
             spi,
             peer_spi,
-            ours,
+            is_initiator,
             suite,
             keys,
-            standing: Standing::Live,
-            leftover: None,
+            phase: IkePhase::Live,
+            delete_at: None,
             outstanding: None,
-            wishes: VecDeque::new(),
+            queue: VecDeque::new(),
             len_max: None,
             awaited: None,
             seal,
@@ -191,39 +192,39 @@ impl IkeSa {
         })
     }
 
-    /// Another one takes its place. Who deletes it follows from the exchange; should nobody do it, we will.
-    pub fn replaced(&mut self, now: Millis) {
-        self.standing = Standing::Replaced;
-        self.leftover.get_or_insert(now.after(REPLACED_MS));
+    /// Marks the SA as replaced, and schedules a Delete in case neither side sends the expected one.
+    pub fn mark_replaced(&mut self, now: Millis) {
+        self.phase = IkePhase::Replaced;
+        self.delete_at.get_or_insert(now.after(REPLACED_MS));
     }
 
-    pub fn wish(&mut self, wish: Wish) {
-        if !self.wishes.contains(&wish) {
-            self.wishes.push_back(wish);
+    pub fn enqueue(&mut self, request: QueuedRequest) {
+        if !self.queue.contains(&request) {
+            self.queue.push_back(request);
         }
     }
 
-    /// The octets of a request with the next message ID, which is then outstanding.
+    /// Encodes a request with the next message ID and records it as outstanding.
     //= IK-13
     //= IK-16
     pub fn request(
         &mut self,
         exchange: ExchangeType,
         payloads: Payloads,
-        asked: Asked,
+        state: RequestState,
         (retransmit, now): (&Retransmit, Millis),
     ) -> Option<Vec<u8>> {
-        assert!(self.outstanding.is_none(), "the window is one");
+        assert!(self.outstanding.is_none(), "the window size is one");
         let message_id = self.next_request;
         let header = self.header(exchange, message_id, false);
         let octets = self.seal(Message { header, payloads, encrypted: None })?;
         self.next_request = message_id.next()?;
-        let repeat = Repeat::new(octets.clone(), retransmit, now);
-        self.outstanding = Some(Outstanding { message_id, asked, repeat });
+        let repeat = Retransmission::new(octets.clone(), retransmit, now);
+        self.outstanding = Some(Outstanding { message_id, state, repeat });
         Some(octets)
     }
 
-    /// The octets of the reply to the request that `take` gave last.
+    /// Encodes the response to the request that `receive` returned last.
     pub fn reply(&mut self, request: &Header, payloads: Payloads) -> Option<Vec<u8>> {
         let octets = self.seal(Message { header: request.reply(), payloads, encrypted: None })?;
         self.last_reply = Some((request.message_id, octets.clone()));
@@ -238,35 +239,35 @@ impl IkeSa {
         octets.ok()
     }
 
-    /// Checks and opens a message, and moves the window that it belongs to.
+    /// Checks and opens a message, and advances the window of its direction.
     //= IK-15
     //= IK-17
     //= IK-96
-    pub fn take(&mut self, header: &Header, octets: &[u8]) -> Result<Came, Ignored> {
+    pub fn receive(&mut self, header: &Header, octets: &[u8]) -> Result<Received, Ignored> {
         if header.response {
             let id = self.outstanding.as_ref().map(|outstanding| outstanding.message_id);
             if id != Some(header.message_id) {
                 return Err(Ignored::Unsolicited);
             }
-            let Some(payloads) = self.open(header, octets)? else { return Ok(Came::Part) };
+            let Some(payloads) = self.open(header, octets)? else { return Ok(Received::Fragment) };
             let outstanding = self.outstanding.take().ok_or(Ignored::Unsolicited)?;
-            return Ok(Came::Answer(outstanding, payloads));
+            return Ok(Received::Response(outstanding, payloads));
         }
         if let Some((id, reply)) = &self.last_reply
             && *id == header.message_id
         {
             let reply = reply.clone();
-            return self.open(header, octets).map(|_| Came::Repeated(reply));
+            return self.open(header, octets).map(|_| Received::Repeated(reply));
         }
         if header.message_id != self.expected {
             return Err(Ignored::Window);
         }
-        let Some(payloads) = self.open(header, octets)? else { return Ok(Came::Part) };
+        let Some(payloads) = self.open(header, octets)? else { return Ok(Received::Fragment) };
         self.expected = self.expected.next().ok_or(Ignored::Window)?;
-        Ok(Came::Request(payloads))
+        Ok(Received::Request(payloads))
     }
 
-    /// What is in an authentic message; `None` for a fragment that needs others.
+    /// Opens a message and returns its payloads, or `None` if more fragments are needed.
     fn open(
         &mut self,
         header: &Header,
@@ -277,27 +278,27 @@ impl IkeSa {
         let Some(fragment) = encrypted.fragment else {
             return match encrypted.open(octets, &self.open) {
                 Ok(payloads) => Ok(Some(Ok(payloads))),
-                Err(OpenError::Inside(error)) => Ok(Some(Err(error))),
+                Err(OpenError::Inner(error)) => Ok(Some(Err(error))),
                 Err(OpenError::Integrity | OpenError::Fragment) => Err(Ignored::Integrity),
             };
         };
         let piece = encrypted.open_octets(octets, &self.open).map_err(|_| Ignored::Integrity)?;
         let which = (header.response, header.message_id);
         let known = self.partial.take().filter(|(response, id, _)| (*response, *id) == which);
-        let mut gathering = known.map_or_else(|| Gathering::new(fragment), |(.., gathering)| gathering);
-        let whole = match gathering.wants(fragment) {
-            true => gathering.take(fragment, encrypted.first, piece).map_err(|_| Ignored::Malformed)?,
+        let mut reassembly = known.map_or_else(|| Reassembly::new(fragment), |(.., reassembly)| reassembly);
+        let whole = match reassembly.accepts(fragment) {
+            true => reassembly.insert(fragment, encrypted.first, piece).map_err(|_| Ignored::Malformed)?,
             false => None,
         };
         if whole.is_none() {
-            self.partial = Some((which.0, which.1, gathering));
+            self.partial = Some((which.0, which.1, reassembly));
         }
         Ok(whole.map(|(first, chain)| Payloads::parse(first, &chain)))
     }
 
-    /// (initiator's, responder's), as the header carries them.
+    /// Returns the initiator's and the responder's SPI, in header order.
     pub fn spis(&self) -> (Spi, Spi) {
-        if self.ours { (self.spi, self.peer_spi) } else { (self.peer_spi, self.spi) }
+        if self.is_initiator { (self.spi, self.peer_spi) } else { (self.peer_spi, self.spi) }
     }
 
     pub fn next_request(&self) -> MessageId {
@@ -306,12 +307,12 @@ impl IkeSa {
 
     pub fn header(&self, exchange: ExchangeType, message_id: MessageId, response: bool) -> Header {
         let (spi_i, spi_r) = self.spis();
-        Header { spi_i, spi_r, exchange, initiator: self.ours, response, message_id }
+        Header { spi_i, spi_r, exchange, initiator: self.is_initiator, response, message_id }
     }
 }
 
 impl std::fmt::Debug for IkeSa {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "IkeSa({} with {}, {:?})", self.spi, self.peer_spi, self.standing)
+        write!(f, "IkeSa({} with {}, {:?})", self.spi, self.peer_spi, self.phase)
     }
 }

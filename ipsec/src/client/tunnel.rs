@@ -1,7 +1,7 @@
-//! A child SA's packets as the client makes and reads them: one key each way, a counter, a replay window.
+//! The client's ESP processing for one Child SA: one key per direction, a counter and a replay window.
 //!
-//! The gateway's packet path is `esp`: batches, committed blocks, selectors, no allocation. This one is for a process
-//! that nobody takes over, so a counter from 1 is enough.
+//! The gateway's datapath is `esp`, with batches, committed blocks, selectors and no allocation. The client never fails
+//! over, so a counter that starts at 1 is enough.
 
 use crypto::cipher::{OpenKey, SealKey};
 use crypto::rng::Rng;
@@ -10,9 +10,9 @@ use crate::esp::replay::Window;
 use crate::record::{ChildKeys, EspSuite};
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN, NEXT_HEADER_IPV4, NEXT_HEADER_IPV6, NEXT_HEADER_NONE};
 use crate::types::{ChildSpi, EspSeq};
-use crate::wire::esp::{Inside, Packet};
+use crate::wire::esp::{Packet, ParsedTrailer};
 
-/// Keys are fresh with every child, so the epoch of their IVs may be any.
+/// Every Child SA has fresh keys, so any IV epoch will do.
 const EPOCH: u32 = 1;
 
 pub struct Tunnel {
@@ -20,13 +20,13 @@ pub struct Tunnel {
     esn: bool,
     seal: SealKey,
     open: OpenKey,
-    /// The number of the packet sent last.
+    /// The sequence number of the last packet sent.
     sent: u64,
     window: Window,
 }
 
 impl Tunnel {
-    /// `None` when the keys do not fit the suite.
+    /// Returns `None` if the keys do not match the suite.
     pub fn new(spi_out: ChildSpi, suite: EspSuite, keys: &ChildKeys, rng: &mut dyn Rng) -> Option<Tunnel> {
         let protection = suite.protection;
         let (encr, integ) = (keys.encr_out.as_bytes(), keys.integ_out.as_bytes());
@@ -40,18 +40,18 @@ impl Tunnel {
         })
     }
 
-    /// How many packets were sent, which is also the number of the last one.
+    /// Returns the number of packets sent, which is also the last sequence number.
     pub fn sent(&self) -> EspSeq {
         EspSeq(self.sent)
     }
 
-    /// The highest number received.
+    /// Returns the highest sequence number received.
     pub fn received(&self) -> EspSeq {
         self.window.edge()
     }
 
-    /// Writes the ESP packet for an inner packet into `out`, which is overwritten. False: not an IP packet, or the
-    /// numbers are used up.
+    /// Overwrites `out` with the ESP packet for `inner`. Returns false if `inner` is not an IP packet or the sequence
+    /// numbers are exhausted.
     //= ES-2
     //= ES-9
     pub fn seal(&mut self, inner: &[u8], out: &mut Vec<u8>) -> bool {
@@ -83,7 +83,8 @@ impl Tunnel {
         true
     }
 
-    /// Opens a packet in place; `None` when it is replayed, not authentic, or not a tunnel packet. Empty for a dummy.
+    /// Opens a packet in place. Returns `None` for a replayed, forged or non-tunnel packet, and an empty slice for a
+    /// dummy.
     //= ES-8
     //= ES-11
     pub fn open<'a>(&mut self, packet: &'a mut [u8]) -> Option<&'a [u8]> {
@@ -92,9 +93,9 @@ impl Tunnel {
         let high = self.esn.then_some((seq.0 >> 32) as u32);
         let plain = self.open.open(high, packet, ESP_HEADER_LEN).ok()?;
         self.window.update(seq);
-        let inside = Inside::of(plain)?;
-        match inside.next_header {
-            NEXT_HEADER_IPV4 | NEXT_HEADER_IPV6 => Some(&plain[..inside.len]),
+        let trailer = ParsedTrailer::parse(plain)?;
+        match trailer.next_header {
+            NEXT_HEADER_IPV4 | NEXT_HEADER_IPV6 => Some(&plain[..trailer.len]),
             NEXT_HEADER_NONE => Some(&[]),
             _ => None,
         }

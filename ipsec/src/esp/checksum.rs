@@ -1,11 +1,11 @@
-//! The Internet checksum (RFC 1071), whole and by difference (RFC 1624).
+//! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 
-/// The checksum over `octets`, in which its own field is zero.
+/// Computes the checksum of `octets`, whose checksum field must be zero.
 pub fn of(octets: &[u8]) -> u16 {
     !fold(sum(octets))
 }
 
-/// The unfolded sum, to be added to others. All but the last part must have an even length.
+/// Returns the unfolded sum, for adding to other sums. All parts but the last must have an even length.
 pub fn sum(octets: &[u8]) -> u32 {
     let pairs = octets.chunks_exact(2);
     let last = pairs.remainder().first().map_or(0, |&octet| u32::from(octet) << 8);
@@ -19,8 +19,8 @@ pub fn fold(mut sum: u32) -> u16 {
     sum as u16
 }
 
-/// `checksum` after one 16-bit word under it has changed (RFC 1624, equation 3).
-pub fn changed(checksum: u16, old: u16, new: u16) -> u16 {
+/// Updates `checksum` for one changed 16-bit word (RFC 1624, equation 3).
+pub fn update(checksum: u16, old: u16, new: u16) -> u16 {
     !fold(u32::from(!checksum) + u32::from(!old) + u32::from(new))
 }
 
@@ -30,7 +30,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_example_of_rfc_1071() {
+    fn rfc_1071_example() {
         assert_eq!(fold(sum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7])), 0xddf2);
         assert_eq!(of(&[0x01]), !0x0100);
     }
@@ -43,7 +43,7 @@ mod tests {
             let before = of(&octets);
             let old = u16::from_be_bytes([octets[0], octets[1]]);
             octets[..2].copy_from_slice(&new.to_be_bytes());
-            prop_assert_eq!(changed(before, old, new), of(&octets));
+            prop_assert_eq!(update(before, old, new), of(&octets));
         }
     }
 }

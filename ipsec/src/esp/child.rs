@@ -1,7 +1,7 @@
-//! One child SA: both directions, with what it has carried.
+//! One Child SA in the datapath: both directions and its counters.
 //!
-//! Inbound it has an opening key and a window from its start; outbound it has nothing until a block of the served epoch
-//! is granted: then a sealing key, made once for that epoch, and numbers.
+//! The inbound key and replay window exist from the start. The outbound key and sequence numbers exist only once a
+//! block is granted to the served epoch; the key is created once per epoch.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,51 +10,51 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crypto::cipher::{OpenKey, Protection, SealKey};
 
-use super::block::Numbers;
+use super::block::SeqAllocator;
 use super::claim::Claim;
 use super::lifetime::{Age, Limits};
 use super::pmtu::Outer;
 use super::replay::{Window, WindowState};
 use super::selectors::Selectors;
-use super::table::{Event, Install, Refused, Replay, raise};
+use super::table::{Event, Install, Replay, TableError, raise};
 use crate::mutants::Mutant;
 use crate::record::{ChildPhase, Path};
 use crate::types::{ChildSpi, EspSeq, Millis, Spi};
 
-/// Counters of one child. Written by one thread, read by any.
+/// The counters of one Child SA. Written by one thread, read by any.
 #[derive(Debug, Default)]
 pub struct ChildStats {
     pub packets_in: AtomicU64,
     pub octets_in: AtomicU64,
     pub packets_out: AtomicU64,
     pub octets_out: AtomicU64,
-    /// The next number that would be sent.
+    /// The next outbound sequence number.
     pub next_number: AtomicU64,
-    /// The highest number that counts as received, by us or by an owner before us.
+    /// The highest sequence number that counts as received, by this owner or an earlier one.
     pub edge: AtomicU64,
-    /// When the last good packet came in, in the milliseconds of the caller's clock; 0: never.
-    pub heard_ms: AtomicU64,
+    /// When the last valid packet arrived, in milliseconds on the caller's clock; 0 if never.
+    pub last_inbound_ms: AtomicU64,
 }
 
-/// What a planned move takes along of a child (CL-13): what was received, exactly, and what was counted. Numbers stay
-/// behind: the new epoch has a block of its own.
+/// The state of a Child SA that a planned migration transfers (CL-13): the exact replay window and the counters.
+/// Outbound sequence numbers are not included, because the new epoch gets its own block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Carried {
+pub struct MigratedChild {
     pub spi_in: ChildSpi,
     pub window: WindowState,
-    /// The peer has used this child.
+    /// Whether the peer has used this Child SA.
     pub confirmed: bool,
-    /// Where the peer is, as its packets say.
+    /// The peer address learned from its packets.
     pub peer: SocketAddr,
     pub packets_in: u64,
     pub octets_in: u64,
     pub packets_out: u64,
     pub octets_out: u64,
-    /// How long ago the last good packet came in.
-    pub heard_ago_ms: Option<u64>,
+    /// The time since the last valid packet arrived.
+    pub inbound_idle_ms: Option<u64>,
 }
 
-/// One child SA.
+/// One Child SA.
 pub struct Child {
     pub(super) ike: Spi,
     pub(super) spi_in: ChildSpi,
@@ -65,54 +65,54 @@ pub struct Child {
     /// `None`: `replay = "bounded"`.
     pub(super) claim: Option<Claim>,
     pub(super) seal: Option<SealKey>,
-    pub(super) numbers: Numbers,
+    pub(super) numbers: SeqAllocator,
     pub(super) selectors: Selectors,
     pub(super) limits: Limits,
-    pub(super) heard: bool,
+    pub(super) confirmed: bool,
     pub(super) reported: Age,
     pub(super) octets_in: u64,
     pub(super) octets_out: u64,
     pub(super) inner_mtu: usize,
     pub(super) stats: Arc<ChildStats>,
-    /// As installed: the path of the record, the keys for the next epoch, the selectors for removal.
+    /// The original installation: the record's path, the keys for the next epoch, and the selectors for removal.
     pub(super) installed: Install,
     order: u64,
 }
 
-/// A window without its SA, and what tells that it is the same one when it comes back.
+/// The replay window of a removed SA, with enough to recognize the SA if it is installed again.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct RetainedWindow {
     spi_out: ChildSpi,
     established_at: Millis,
     window: Window,
 }
 
 impl ChildStats {
-    /// Goes on counting where the owner before us ended.
-    pub fn go_on(&self, carried: &Carried, now: Millis) {
-        self.packets_in.store(carried.packets_in, Relaxed);
-        self.octets_in.store(carried.octets_in, Relaxed);
-        self.packets_out.store(carried.packets_out, Relaxed);
-        self.octets_out.store(carried.octets_out, Relaxed);
-        self.edge.store(carried.window.edge.0, Relaxed);
-        let heard_ms = carried.heard_ago_ms.map_or(0, |ago| now.0.saturating_sub(ago).max(1));
-        self.heard_ms.store(heard_ms, Relaxed);
+    /// Resumes the counters of the previous owner.
+    pub fn resume(&self, migrated: &MigratedChild, now: Millis) {
+        self.packets_in.store(migrated.packets_in, Relaxed);
+        self.octets_in.store(migrated.octets_in, Relaxed);
+        self.packets_out.store(migrated.packets_out, Relaxed);
+        self.octets_out.store(migrated.octets_out, Relaxed);
+        self.edge.store(migrated.window.edge.0, Relaxed);
+        let last_inbound_ms = migrated.inbound_idle_ms.map_or(0, |ago| now.0.saturating_sub(ago).max(1));
+        self.last_inbound_ms.store(last_inbound_ms, Relaxed);
     }
 }
 
 impl Child {
-    pub(super) fn new(install: Install, order: u64) -> Result<Child, Refused> {
+    pub(super) fn new(install: Install, order: u64) -> Result<Child, TableError> {
         let record = &install.child;
         let suite = record.suite;
         let (encr, integ) = (record.keys.encr_in.as_bytes(), record.keys.integ_in.as_bytes());
-        let open = OpenKey::new(suite.protection, encr, integ).map_err(|_| Refused::Unsound)?;
+        let open = OpenKey::new(suite.protection, encr, integ).map_err(|_| TableError::Invalid)?;
         let window = match &install.replay {
             Replay::Fresh => Window::new(suite.esn),
-            _ if Mutant::EmptyWindow.lives() => Window::new(suite.esn),
+            _ if Mutant::EmptyWindow.is_injected() => Window::new(suite.esn),
             Replay::After(edge) => Window::after(*edge, suite.esn),
-            Replay::Exact(state) => Window::import(state, suite.esn).ok_or(Refused::Unsound)?,
+            Replay::Exact(state) => Window::import(state, suite.esn).ok_or(TableError::Invalid)?,
         };
-        // The next owner is to know it, too, should nothing more come in here.
+        // Publish the edge now, so that the next owner learns it even if no further packet arrives.
         install.stats.edge.fetch_max(window.edge().0, Relaxed);
         let mut child = Child {
             ike: install.ike,
@@ -123,12 +123,12 @@ impl Child {
             window,
             claim: record.claimed.map(|_| Claim::new()),
             seal: None,
-            numbers: Numbers::new(),
+            numbers: SeqAllocator::new(),
             selectors: Selectors::new(&record.local_ts, &record.remote_ts),
             limits: Limits::new(&suite, install.rekey_octets),
-            heard: false,
+            confirmed: false,
             reported: Age::Fresh,
-            // What its owner before us has counted, when that is known: limits of volume are of the SA, not of a node.
+            // Start from the previous owner's counts, if known: volume limits apply per SA, not per node.
             octets_in: install.stats.octets_in.load(Relaxed),
             octets_out: install.stats.octets_out.load(Relaxed),
             inner_mtu: 0,
@@ -152,45 +152,45 @@ impl Child {
         self.spi_in
     }
 
-    /// The highest number received.
+    /// Returns the highest sequence number received.
     pub fn edge(&self) -> EspSeq {
         self.window.edge()
     }
 
-    /// The exact window, for a planned move.
+    /// Exports the exact window, for a planned migration.
     pub fn export_window(&self) -> WindowState {
         self.window.export()
     }
 
-    /// What a planned move takes along.
-    pub fn carry(&self, now: Millis) -> Carried {
+    /// Exports the state that a planned migration transfers.
+    pub fn export(&self, now: Millis) -> MigratedChild {
         let stats = &self.stats;
-        let heard_ms = stats.heard_ms.load(Relaxed);
-        Carried {
+        let last_inbound_ms = stats.last_inbound_ms.load(Relaxed);
+        MigratedChild {
             spi_in: self.spi_in,
             window: self.window.export(),
-            confirmed: self.heard,
+            confirmed: self.confirmed,
             peer: self.path.peer,
             packets_in: stats.packets_in.load(Relaxed),
             octets_in: self.octets_in,
             packets_out: stats.packets_out.load(Relaxed),
             octets_out: self.octets_out,
-            heard_ago_ms: (heard_ms != 0).then(|| now.since(Millis(heard_ms))),
+            inbound_idle_ms: (last_inbound_ms != 0).then(|| now.since(Millis(last_inbound_ms))),
         }
     }
 
-    /// The next number that would be sent, and how many may follow before a grant.
+    /// Returns the next outbound sequence number, and how many remain before another grant is needed.
     pub fn numbers(&self) -> (EspSeq, u64) {
-        (self.numbers.next(), self.numbers.left())
+        (self.numbers.next(), self.numbers.remaining())
     }
 
-    /// The longest inner packet that fits the path.
+    /// Returns the size of the largest inner packet that fits the path.
     pub fn inner_mtu(&self) -> usize {
         self.inner_mtu
     }
 
-    /// Takes over what was claimed for the epoch that is served.
-    pub(super) fn take_claim(&mut self) {
+    /// Applies the claim committed for the served epoch.
+    pub(super) fn apply_claim(&mut self) {
         if let (Some(claim), Some(claimed)) = (&mut self.claim, self.installed.child.claimed) {
             claim.raise(claimed);
         }
@@ -210,18 +210,19 @@ impl Child {
         self.inner_mtu = outer.inner_mtu(self.protection(), self.installed.path_mtu);
     }
 
-    /// True while something may be sent on it, were there numbers.
+    /// Returns whether the SA may send, provided that it has sequence numbers.
     pub(super) fn is_live(&self) -> bool {
         !matches!(self.installed.child.phase, ChildPhase::Closing { .. }) && self.reported != Age::Hard
     }
 
-    /// Which of two children is newer.
-    pub(super) fn seniority(&self) -> (Millis, u64) {
+    /// Returns a sort key that is greater for newer Child SAs.
+    pub(super) fn recency(&self) -> (Millis, u64) {
         (self.installed.child.established_at, self.order)
     }
 
-    /// Notes how old the SA is with `octets` carried one way and `number` in use, and tells of a change once.
-    pub(super) fn grow(&mut self, octets: u64, number: u64, events: &mut Vec<Event>) -> Age {
+    /// Checks the limits against `octets` in one direction and sequence number `number`, and reports each transition
+    /// once.
+    pub(super) fn check_limits(&mut self, octets: u64, number: u64, events: &mut Vec<Event>) -> Age {
         let age = self.limits.age(octets, number).max(self.reported);
         if age > self.reported {
             let (ike, child) = (self.ike, self.spi_in);
@@ -237,14 +238,15 @@ impl Child {
     }
 }
 
-impl Kept {
-    pub fn of(child: Child) -> Kept {
+impl RetainedWindow {
+    pub fn of(child: Child) -> RetainedWindow {
         let established_at = child.installed.child.established_at;
-        Kept { spi_out: child.spi_out, established_at, window: child.window }
+        RetainedWindow { spi_out: child.spi_out, established_at, window: child.window }
     }
 
-    /// Whoever knows more of what was received: we of the time before, or who installs of the time since.
-    pub fn give_to(self, child: &mut Child) {
+    /// Restores the window into a reinstalled SA, keeping the higher of the two edges. An exact imported window takes
+    /// precedence.
+    pub fn restore_into(self, child: &mut Child) {
         let same =
             (self.spi_out, self.established_at) == (child.spi_out, child.installed.child.established_at);
         if !same || matches!(child.installed.replay, Replay::Exact(_)) {

@@ -1,10 +1,10 @@
-//! Inbound sequence numbers where nothing may be taken in twice (`replay = "strict"`): a number is accepted only once it
-//! is claimed in the log for the epoch that accepts it (CL-14).
+//! Inbound sequence numbers with `replay = "strict"`, where no packet may be accepted twice. A number is accepted only
+//! after it has been claimed in the log for the accepting epoch (CL-14).
 //!
 //! ```text
 //!   claim   floor ........ highest received ....... half ....... ceiling
-//!            │ the window judges      │                └ claim more   └ nothing: dropped until a claim is committed
-//!            └ a new epoch begins at the ceiling of the old one
+//!            │ the window decides     │                └ claim more   └ beyond: dropped until a claim is committed
+//!            └ a new epoch starts at the ceiling of the old one
 //! ```
 
 use super::pace::Pace;
@@ -12,13 +12,13 @@ use crate::limits::{FIRST_CLAIM, LARGEST_CLAIM};
 use crate::record::Claimed;
 use crate::types::{EspSeq, Millis};
 
-/// A claim should last this long at the peer's rate: so much of what the peer sends is lost after a crash.
-const CLAIM_LASTS_MS: u64 = 200;
+/// The target duration of a claim at the peer's rate. Up to this much of the peer's traffic is lost after a crash.
+const CLAIM_DURATION_MS: u64 = 200;
 
-/// An unanswered claim is repeated after this time.
-const ASK_AGAIN_MS: u64 = 50;
+/// The retry interval for an unanswered claim.
+const RETRY_INTERVAL_MS: u64 = 50;
 
-/// The numbers that one inbound SA may accept in one epoch.
+/// The sequence numbers that one inbound SA may accept in one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Claim {
     floor: EspSeq,
@@ -28,17 +28,17 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Nothing may be accepted yet.
+    /// Creates an empty claim, which accepts nothing.
     pub fn new() -> Claim {
         Claim::default()
     }
 
-    /// Takes over a committed claim of the served epoch. Claims may come twice, late or out of order.
+    /// Applies a committed claim of the served epoch. Claims may be duplicated, delayed or reordered.
     pub fn raise(&mut self, claimed: Claimed) {
         self.floor = self.floor.max(claimed.floor);
         if claimed.ceiling > self.ceiling {
             self.ceiling = claimed.ceiling;
-            self.pace.answered();
+            self.pace.clear_pending();
         }
     }
 
@@ -46,9 +46,9 @@ impl Claim {
         number <= self.ceiling
     }
 
-    /// Whether a peer that sends `number`, and nothing past `edge` so far, is stranded, and that was not noted yet: what
-    /// it sends is taken for a replay until it has passed the floor.
-    pub fn strands(&self, number: EspSeq, edge: EspSeq) -> bool {
+    /// Returns whether `number` shows, for the first time, that the peer is stranded below the floor, where its packets
+    /// are dropped as replays. `edge` is the right edge of the window.
+    pub fn is_newly_stranded(&self, number: EspSeq, edge: EspSeq) -> bool {
         number <= self.floor && edge == self.floor && !self.stranded
     }
 
@@ -56,12 +56,13 @@ impl Claim {
         self.stranded = true;
     }
 
-    /// How far to claim now that `number` has come in; `None` while less than half is used or a claim is under way.
-    pub fn ask(&mut self, number: EspSeq, now: Millis) -> Option<EspSeq> {
-        let wanted = self.pace.numbers_of(CLAIM_LASTS_MS, now, number.0).unwrap_or(FIRST_CLAIM);
+    /// Returns the ceiling to claim after receiving `number`, or `None` while less than half is used or a claim is
+    /// pending.
+    pub fn poll_request(&mut self, number: EspSeq, now: Millis) -> Option<EspSeq> {
+        let wanted = self.pace.estimate(CLAIM_DURATION_MS, now, number.0).unwrap_or(FIRST_CLAIM);
         let wanted = wanted.clamp(FIRST_CLAIM, LARGEST_CLAIM);
         let left = self.ceiling.0.saturating_sub(number.0);
-        if left * 2 > wanted || !self.pace.ask(ASK_AGAIN_MS, now, number.0) {
+        if left * 2 > wanted || !self.pace.try_request(RETRY_INTERVAL_MS, now, number.0) {
             return None;
         }
         Some(EspSeq(number.0.saturating_add(wanted)))
@@ -77,46 +78,46 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_covered_before_a_claim_and_none_falls() {
+    fn claim_starts_empty_and_never_shrinks() {
         let mut claim = Claim::new();
         assert!(!claim.covers(EspSeq(1)));
         claim.raise(upto(16));
         assert!(claim.covers(EspSeq(16)) && !claim.covers(EspSeq(17)));
         claim.raise(upto(9));
-        assert!(claim.covers(EspSeq(16)), "a claim that came late");
+        assert!(claim.covers(EspSeq(16)), "a late claim is ignored");
     }
 
     //= test CL-14
     #[test]
-    fn a_claim_is_asked_for_in_time_and_once() {
+    fn claim_is_requested_at_half_and_retried() {
         let mut claim = Claim::new();
         claim.raise(upto(16));
-        assert_eq!(claim.ask(EspSeq(7), Millis(1)), None, "more than half is left");
-        assert_eq!(claim.ask(EspSeq(8), Millis(1)), Some(EspSeq(24)));
-        assert_eq!(claim.ask(EspSeq(12), Millis(2)), None, "it is under way");
-        assert_eq!(claim.ask(EspSeq(9), Millis(51)), Some(EspSeq(25)), "it got lost");
+        assert_eq!(claim.poll_request(EspSeq(7), Millis(1)), None, "more than half is left");
+        assert_eq!(claim.poll_request(EspSeq(8), Millis(1)), Some(EspSeq(24)));
+        assert_eq!(claim.poll_request(EspSeq(12), Millis(2)), None, "a claim is pending");
+        assert_eq!(claim.poll_request(EspSeq(9), Millis(51)), Some(EspSeq(25)), "the claim is retried");
     }
 
     #[test]
     fn a_claim_follows_the_rate_of_the_peer() {
         let mut claim = Claim::new();
         claim.raise(upto(16));
-        let (mut number, mut asks) = (0, 0);
+        let (mut number, mut requests) = (0, 0);
         // 20 numbers a millisecond; each claim takes three milliseconds.
-        let mut under_way = None;
+        let mut pending = None;
         for ms in 1..=1_000 {
-            if let Some((_, ceiling)) = under_way.take_if(|(at, _)| *at <= ms) {
+            if let Some((_, ceiling)) = pending.take_if(|(at, _)| *at <= ms) {
                 claim.raise(upto(ceiling));
             }
             for _ in 0..20 {
                 number += 1;
-                if let Some(EspSeq(ceiling)) = claim.ask(EspSeq(number), Millis(ms)) {
+                if let Some(EspSeq(ceiling)) = claim.poll_request(EspSeq(number), Millis(ms)) {
                     assert!(ceiling - number <= 4_400, "{} ahead at {ms} ms", ceiling - number);
-                    (under_way, asks) = (Some((ms + 3, ceiling)), asks + 1);
+                    (pending, requests) = (Some((ms + 3, ceiling)), requests + 1);
                 }
-                assert!(ms < 20 || claim.covers(EspSeq(number)), "number {number} at {ms} ms waits");
+                assert!(ms < 20 || claim.covers(EspSeq(number)), "number {number} at {ms} ms is not covered");
             }
         }
-        assert!(asks < 20, "{asks} entries of the log in a second");
+        assert!(requests < 20, "{requests} log entries in one second");
     }
 }

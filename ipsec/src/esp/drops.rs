@@ -1,52 +1,52 @@
-//! Why a packet was not passed on: one enum for both directions, so that a reason is a metric label, a test's
-//! assertion and a word in the documentation, all the same (RFC 4301, 4.4.2.1 and 5.2 ask for most of them).
+//! Drop reasons. One enum covers both directions, so that metric labels, tests and documentation use the same names
+//! (RFC 4301, 4.4.2.1 and 5.2 require most of them).
 
-/// A reason to drop. Drops are counted, never logged one by one.
+/// The reason for dropping a packet. Drops are counted, never logged individually.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum DropReason {
     /// No SA has this SPI.
     UnknownSpi,
-    /// The segment is not assigned to our running incarnation.
+    /// The segment is not assigned to the running incarnation.
     NotOwner,
-    /// The number was seen before or is older than the window.
+    /// The sequence number was seen before or is older than the window.
     Replay,
     /// The integrity check value is wrong.
     Integrity,
-    /// The octets make no packet: too short, impossible lengths, wrong padding, inner header broken.
+    /// The packet is too short, or has invalid lengths, padding or inner header.
     Malformed,
-    /// The trailer names something other than IPv4 or IPv6 on a tunnel SA.
+    /// The Next Header is neither IPv4 nor IPv6 on a tunnel SA.
     NextHeader,
     /// The inner packet is outside its SA's selectors.
     Selectors,
-    /// A fragment on an SA that selects ports, which the fragment does not show.
+    /// A fragment without ports, on an SA that selects by port.
     Fragment,
-    /// The outer header says "congestion experienced", the inner one cannot (RFC 6040, 4.2).
+    /// The outer header is marked Congestion Experienced, but the inner packet is not ECN-capable (RFC 6040, 4.2).
     Ecn,
     /// The SA is past its hard limit.
     Expired,
     /// A dummy packet (next header 59): no error, but nothing to deliver.
     Dummy,
-    /// No SA selects this inner packet: nothing leaves in clear.
+    /// No SA selects this inner packet. It is never sent in cleartext.
     NoPolicy,
-    /// Its SA has no committed number left and the queue is full.
+    /// The SA has no committed sequence number left and the queue is full.
     Block,
-    /// Beyond what this epoch has claimed of the peer's numbers; with `replay = "strict"` only.
+    /// The sequence number is beyond this epoch's claim; only with `replay = "strict"`.
     Claim,
-    /// Longer than the path takes, and not to be fragmented; the sender was told.
+    /// The packet exceeds the path MTU and must not be fragmented. The sender was notified.
     TooBig,
-    /// A NAT keepalive: nothing is wrong.
+    /// A NAT keepalive; not an error.
     Keepalive,
-    /// More IKE messages than the control side takes.
+    /// IKE messages arrive faster than the control plane accepts them.
     IkeOverload,
     /// No socket has the local address of the SA's path.
     NoSocket,
-    /// Without a lease nothing is read or written, since others may deal with it.
+    /// The node has no lease. It must not process packets, because another node may have taken over.
     NoLease,
 }
 
 impl DropReason {
-    /// All of them, in the order of their numbers.
+    /// All reasons, in discriminant order.
     pub const ALL: [DropReason; 19] = [
         DropReason::UnknownSpi,
         DropReason::NotOwner,
@@ -69,7 +69,7 @@ impl DropReason {
         DropReason::NoLease,
     ];
 
-    /// The metric label.
+    /// Returns the metric label.
     pub fn label(self) -> &'static str {
         match self {
             DropReason::UnknownSpi => "unknown_spi",
@@ -95,7 +95,7 @@ impl DropReason {
     }
 }
 
-/// How often each reason applied. Plain integers: one writer, published once per batch.
+/// Drop counters by reason. They are plain integers, with one writer that publishes them once per batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Drops([u64; DropReason::ALL.len()]);
 
@@ -108,7 +108,7 @@ impl Drops {
         self.0[reason as usize] += packets;
     }
 
-    /// Adds the counts of another.
+    /// Adds the counts of `other`.
     pub fn merge(&mut self, other: &Drops) {
         for (own, more) in self.0.iter_mut().zip(other.0) {
             *own += more;
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_its_own_place_and_label() {
+    fn every_reason_has_unique_index_and_label() {
         let mut labels = std::collections::HashSet::new();
         for (index, reason) in DropReason::ALL.into_iter().enumerate() {
             assert_eq!(reason as usize, index);

@@ -1,16 +1,16 @@
-//! What an inner packet shows to a selector: addresses, next layer protocol, ports (RFC 4301, 4.4.1.1).
+//! Extracts the selector fields of an inner packet: addresses, next layer protocol, ports (RFC 4301, 4.4.1.1).
 //!
 //! ```text
 //!   IPv4   header ───────────────────────────────────────> protocol ─> ports, or ICMP type and code
 //!   IPv6   header ─> hop-by-hop, routing, fragment, ... ──> protocol ─> ports, or ICMP type and code
 //! ```
 //!
-//! A fragment that is not the first shows no ports: they are hidden, which is not the same as "none" (RFC 4301, 7).
-//! The parser reads headers only and never past what the packet itself says it holds.
+//! A non-initial fragment hides its ports, which differs from a protocol that has none (RFC 4301, 7). The parser reads
+//! only headers, and never past the end of the packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// IP protocol numbers that matter here.
+/// The IP protocol numbers used here.
 pub mod protocol {
     pub const HOP_BY_HOP: u8 = 0;
     pub const ICMP: u8 = 1;
@@ -31,10 +31,10 @@ pub mod protocol {
 pub const IPV4_HEADER: usize = 20;
 pub const IPV6_HEADER: usize = 40;
 
-/// More extension headers than this are no honest packet.
+/// The maximum number of IPv6 extension headers. Legitimate packets have fewer.
 const EXTENSIONS_MAX: usize = 8;
 
-/// What the headers of one inner packet say.
+/// The header fields of one inner packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
     pub source: IpAddr,
@@ -45,25 +45,25 @@ pub struct Flow {
     pub tos: u8,
     /// IPv4: the "don't fragment" bit. IPv6: always.
     pub dont_fragment: bool,
-    /// A part of a fragmented packet, the first one included.
+    /// Whether the packet is a fragment, including an initial one.
     pub is_fragment: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ports {
-    /// ICMP and Mobility stand with their type and code in both (RFC 7296, 3.13.1).
-    Shown { source: u16, destination: u16 },
-    /// The protocol has none.
+    /// For ICMP and Mobility, both fields hold the type and code (RFC 7296, 3.13.1).
+    Visible { source: u16, destination: u16 },
+    /// The protocol has no ports.
     None,
-    /// A fragment that is not the first.
+    /// A non-initial fragment.
     Hidden,
 }
 
-/// The octets are not an IP packet that could be forwarded.
+/// The input is not a valid IP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotIp;
 
-/// The length that the IP header itself states, checked to lie within `packet`. What is behind it is padding.
+/// Returns the length stated in the IP header, checked to lie within `packet`. Any bytes beyond it are padding.
 pub fn stated_len(packet: &[u8]) -> Result<usize, NotIp> {
     let len = match packet.first().ok_or(NotIp)? >> 4 {
         4 => {
@@ -87,8 +87,8 @@ pub fn stated_len(packet: &[u8]) -> Result<usize, NotIp> {
 }
 
 impl Flow {
-    /// Reads the headers of `packet`, which may be longer than it states (a super-packet states a length that the
-    /// device has made up, so only the header lengths are trusted here; see `stated_len`).
+    /// Parses the headers of `packet`. Only the header lengths are trusted, because the total length of a super-packet
+    /// is set by the device and may be less than its real length; see `stated_len`.
     pub fn of(packet: &[u8]) -> Result<Flow, NotIp> {
         match packet.first().ok_or(NotIp)? >> 4 {
             4 => Flow::of_ipv4(packet),
@@ -114,7 +114,7 @@ impl Flow {
             ports: fragment.ports(protocol, payload)?,
             tos: fixed[1],
             dont_fragment: flags & 0x4000 != 0,
-            is_fragment: fragment.is_one(),
+            is_fragment: fragment.is_fragment(),
         })
     }
 
@@ -160,7 +160,7 @@ impl Flow {
             ports: fragment.ports(protocol, payload)?,
             tos: (fixed[0] << 4) | (fixed[1] >> 4),
             dont_fragment: true,
-            is_fragment: fragment.is_one(),
+            is_fragment: fragment.is_fragment(),
         })
     }
 }
@@ -173,16 +173,16 @@ struct Fragment {
 }
 
 impl Fragment {
-    fn is_one(self) -> bool {
+    fn is_fragment(self) -> bool {
         self.offset != 0 || self.more
     }
 
-    /// The ports at the start of `payload`, as far as the packet can show them.
+    /// Returns the ports at the start of `payload`, if the packet has any.
     //= ES-22
     fn ports(self, protocol: u8, payload: &[u8]) -> Result<Ports, NotIp> {
         // A fragment that would rewrite a TCP header or end past 64 KiB is an attack (RFC 1858, RFC 3128).
         let rewrites = protocol == protocol::TCP && self.offset == 8;
-        if rewrites || self.offset + payload.len() > 65_535 && self.is_one() {
+        if rewrites || self.offset + payload.len() > 65_535 && self.is_fragment() {
             return Err(NotIp);
         }
         if self.offset != 0 {
@@ -191,15 +191,15 @@ impl Fragment {
         match protocol {
             protocol::TCP | protocol::UDP | protocol::DCCP | protocol::SCTP | protocol::UDP_LITE => {
                 let source = be16(payload, 0)?;
-                Ok(Ports::Shown { source, destination: be16(payload, 2)? })
+                Ok(Ports::Visible { source, destination: be16(payload, 2)? })
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 let kind = be16(payload, 0)?;
-                Ok(Ports::Shown { source: kind, destination: kind })
+                Ok(Ports::Visible { source: kind, destination: kind })
             }
             protocol::MOBILITY => {
                 let kind = be16(payload, 2)? & 0xff00;
-                Ok(Ports::Shown { source: kind, destination: kind })
+                Ok(Ports::Visible { source: kind, destination: kind })
             }
             _ => Ok(Ports::None),
         }
@@ -217,7 +217,7 @@ mod tests {
     use crate::esp::samples::{ipv4, ipv6};
     use proptest::prelude::*;
 
-    const SHOWN: Ports = Ports::Shown { source: 0x1234, destination: 0x5678 };
+    const VISIBLE: Ports = Ports::Visible { source: 0x1234, destination: 0x5678 };
     const PORTS: [u8; 8] = [0x12, 0x34, 0x56, 0x78, 0, 0, 0, 0];
 
     //= test ES-25
@@ -228,10 +228,10 @@ mod tests {
         let options = [protocol::UDP, 0, 0, 0, 0, 0, 0, 0];
         let chain = [&hop[..], &routing, &options, &PORTS].concat();
         for (next, payload, found, why) in [
-            (protocol::UDP, PORTS.to_vec(), Ok((protocol::UDP, SHOWN)), "none at all"),
-            (protocol::HOP_BY_HOP, chain.clone(), Ok((protocol::UDP, SHOWN)), "three in a row"),
-            (protocol::HOP_BY_HOP, chain[..20].to_vec(), Err(NotIp), "cut inside of one"),
-            (protocol::HOP_BY_HOP, hop.repeat(9), Err(NotIp), "a header that is not there"),
+            (protocol::UDP, PORTS.to_vec(), Ok((protocol::UDP, VISIBLE)), "none at all"),
+            (protocol::HOP_BY_HOP, chain.clone(), Ok((protocol::UDP, VISIBLE)), "three in a row"),
+            (protocol::HOP_BY_HOP, chain[..20].to_vec(), Err(NotIp), "truncated header"),
+            (protocol::HOP_BY_HOP, hop.repeat(9), Err(NotIp), "missing header"),
             (protocol::ROUTING, [protocol::ROUTING, 0, 0, 0, 0, 0, 0, 0].repeat(9), Err(NotIp), "too many"),
             (protocol::ESP, PORTS.to_vec(), Ok((protocol::ESP, Ports::None)), "ESP is not walked into"),
             (51, PORTS.to_vec(), Ok((51, Ports::None)), "nor is AH"),
@@ -251,9 +251,9 @@ mod tests {
             packet
         };
         for (packet, ports, why) in [
-            (v4(0, protocol::UDP, &PORTS), Ok(SHOWN), "whole"),
-            (v4(0x2000, protocol::UDP, &PORTS), Ok(SHOWN), "the first fragment"),
-            (v4(0x2000, protocol::UDP, &PORTS[..3]), Err(NotIp), "a first fragment too short to judge"),
+            (v4(0, protocol::UDP, &PORTS), Ok(VISIBLE), "whole"),
+            (v4(0x2000, protocol::UDP, &PORTS), Ok(VISIBLE), "the first fragment"),
+            (v4(0x2000, protocol::UDP, &PORTS[..3]), Err(NotIp), "a first fragment too short for ports"),
             (v4(0x2010, protocol::UDP, &PORTS), Ok(Ports::Hidden), "one in the middle"),
             (v4(0x0010, protocol::UDP, &PORTS), Ok(Ports::Hidden), "the last"),
             (v4(0x0001, protocol::TCP, &PORTS), Err(NotIp), "one that overlaps the TCP header"),
@@ -266,20 +266,20 @@ mod tests {
             let header = [protocol::UDP, 0, high, low, 0, 0, 0, 1];
             ipv6("2001:db8::1", "2001:db8::2", protocol::FRAGMENT, &[&header[..], &PORTS].concat())
         };
-        assert_eq!(Flow::of(&v6(1)).unwrap().ports, SHOWN);
+        assert_eq!(Flow::of(&v6(1)).unwrap().ports, VISIBLE);
         let middle = Flow::of(&v6(0x0081)).unwrap();
         assert_eq!((middle.protocol, middle.ports, middle.is_fragment), (protocol::UDP, Ports::Hidden, true));
     }
 
     #[test]
-    fn types_stand_for_ports() {
+    fn message_types_are_used_as_ports() {
         for (protocol, payload, number) in [
             (protocol::ICMP, [8, 3, 1, 1], 0x0803),
             (protocol::ICMPV6, [128, 0, 1, 1], 0x8000),
             (protocol::MOBILITY, [59, 1, 5, 9], 0x0500),
         ] {
             let packet = ipv6("2001:db8::1", "2001:db8::2", protocol, &payload);
-            let ports = Ports::Shown { source: number, destination: number };
+            let ports = Ports::Visible { source: number, destination: number };
             assert_eq!(Flow::of(&packet).unwrap().ports, ports, "{protocol}");
         }
     }

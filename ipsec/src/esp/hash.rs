@@ -1,5 +1,5 @@
-//! A hash for numbers that we chose ourselves: SPIs are random, prefixes come from our configuration and pools.
-//! Strangers choose what is looked up, not what is inserted, so a multiplication spreads well enough.
+//! A fast hash for locally chosen keys: SPIs are random, and prefixes come from the configuration and pools. Attackers
+//! can choose what is looked up but not what is inserted, so a multiplicative hash is sufficient.
 
 use std::hash::{BuildHasher, Hasher};
 

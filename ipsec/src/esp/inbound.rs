@@ -1,12 +1,12 @@
-//! From ESP packets to inner packets (RFC 4303, 3.4).
+//! Inbound processing: from ESP packets to inner packets (RFC 4303, 3.4).
 //!
 //! ```text
-//!   SPI ─> segment served? ─> child ─> number fresh? ─> integrity, decrypt in place ─> number is taken
-//!     ─> trailer ─> selectors ─> congestion mark ─> deliver
+//!   SPI ─> segment served? ─> Child SA ─> replay check ─> verify, decrypt in place ─> update window
+//!     ─> trailer ─> selectors ─> ECN ─> deliver
 //! ```
 //!
-//! Nothing in a packet is believed before its integrity value was right; only then the window, the peer's address and
-//! "last heard" change. Everything else is a counted drop.
+//! The window, the peer's address and the last-received time change only after the ICV is verified. Every rejected
+//! packet is a counted drop.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -21,7 +21,7 @@ use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN};
 use crate::types::{EspSeq, Millis};
 use crate::wire;
 
-/// One packet of a batch: where it lies in the arena, from the SPI on.
+/// One packet of a batch. `range` is its location in the arena, starting at the SPI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrival {
     pub range: Range<usize>,
@@ -30,18 +30,18 @@ pub struct Arrival {
     pub tos: u8,
 }
 
-/// Which socket a batch came from.
+/// The socket on which a batch arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// Our address; the port counts only with UDP.
+    /// The local address. The port applies only to UDP.
     pub local: SocketAddr,
-    /// In UDP (RFC 3948), else protocol 50. Both are accepted at any time, whatever NAT detection found.
+    /// UDP encapsulation (RFC 3948) or protocol 50. Both are always accepted, regardless of NAT detection.
     pub udp: bool,
 }
 
 impl Table {
-    /// Opens a batch of packets in place. `deliver` gets the arena and where each inner packet lies in it, in order.
-    /// Drops are counted; what the control side should know is in `events`.
+    /// Opens a batch of packets in place. Calls `deliver` with the arena and the range of each inner packet, in order.
+    /// Counts drops, and queues events for the control plane in `events`.
     pub fn open(
         &mut self,
         now: Millis,
@@ -50,7 +50,7 @@ impl Table {
         arrivals: &[Arrival],
         deliver: &mut impl FnMut(&[u8], Range<usize>),
     ) {
-        let mut told = false;
+        let mut audited = false;
         for arrival in arrivals {
             let Some(packet) = arena.get_mut(arrival.range.clone()) else {
                 self.drops.count(DropReason::Malformed);
@@ -63,8 +63,8 @@ impl Table {
                 }
                 Err(reason) => {
                     self.drops.count(reason);
-                    if !told {
-                        told = audit(reason, packet, arrival.peer)
+                    if !audited {
+                        audited = audit(reason, packet, arrival.peer)
                             .is_some_and(|event| raise(&mut self.events, event));
                     }
                 }
@@ -72,7 +72,7 @@ impl Table {
         }
     }
 
-    /// Where the inner packet lies in `packet`.
+    /// Opens one packet and returns the range of the inner packet within it.
     //= IK-97
     //= CL-44
     fn open_one(
@@ -93,14 +93,14 @@ impl Table {
         };
         let seq = child.window.infer(header.seq_low());
         if child.window.check(seq).is_err() {
-            stranded(child, seq, packet, &mut self.events);
+            detect_stranded(child, seq, packet, &mut self.events);
             return Err(DropReason::Replay);
         }
         if child.reported == Age::Hard {
             return Err(DropReason::Expired);
         }
         let protection = child.protection();
-        // Shorter than an empty payload: not worth a key.
+        // Reject a packet too short for an empty payload before doing any cryptography.
         //= ES-28
         if packet.len() < ESP_HEADER_LEN + protection.iv_len() + ESP_TRAILER_LEN + protection.icv_len() {
             return Err(DropReason::Malformed);
@@ -110,12 +110,12 @@ impl Table {
         //= ES-3
         let plain = child.open.open(high, packet, ESP_HEADER_LEN).map_err(|_| DropReason::Integrity)?;
 
-        // From here on the packet is the peer's.
-        claimed(child, seq, now, &mut self.events)?;
+        // The packet is now authenticated.
+        check_claim(child, seq, now, &mut self.events)?;
         let advances = child.window.update(seq);
         child.octets_in += len as u64;
-        heard(child, now, &mut self.events, advances.then_some((origin, arrival.peer)));
-        child.grow(child.octets_in, seq.0, &mut self.events);
+        record_inbound(child, now, &mut self.events, advances.then_some((origin, arrival.peer)));
+        child.check_limits(child.octets_in, seq.0, &mut self.events);
 
         let inner = tunnel::read_trailer(plain)?;
         let inner = &mut plain[..inner];
@@ -127,12 +127,12 @@ impl Table {
     }
 }
 
-/// After a takeover with `replay = "strict"`, of a packet that is taken for a replay: tells if its sender is the peer. Who
-/// repeats old packets brings about that one event too, and nothing more.
+/// Reports a stranded peer after a takeover with `replay = "strict"`, if a packet dropped as a replay is authentic. An
+/// attacker who replays old packets can trigger this one event, but nothing more.
 //= CL-14
-fn stranded(child: &mut Child, seq: EspSeq, packet: &mut [u8], events: &mut Vec<Event>) {
+fn detect_stranded(child: &mut Child, seq: EspSeq, packet: &mut [u8], events: &mut Vec<Event>) {
     let edge = child.window.edge();
-    let Some(claim) = child.claim.as_mut().filter(|claim| claim.strands(seq, edge)) else { return };
+    let Some(claim) = child.claim.as_mut().filter(|claim| claim.is_newly_stranded(seq, edge)) else { return };
     let high = child.installed.child.suite.esn.then_some((seq.0 >> 32) as u32);
     let (ike, spi_in) = (child.ike, child.spi_in);
     if child.open.open(high, packet, ESP_HEADER_LEN).is_ok()
@@ -142,29 +142,39 @@ fn stranded(child: &mut Child, seq: EspSeq, packet: &mut [u8], events: &mut Vec<
     }
 }
 
-/// With `replay = "strict"`: whether this epoch has claimed the number. Asks for more in time.
+/// With `replay = "strict"`, checks that this epoch has claimed `seq`, and requests the next claim when due.
 //= CL-14
-fn claimed(child: &mut Child, seq: EspSeq, now: Millis, events: &mut Vec<Event>) -> Result<(), DropReason> {
+fn check_claim(
+    child: &mut Child,
+    seq: EspSeq,
+    now: Millis,
+    events: &mut Vec<Event>,
+) -> Result<(), DropReason> {
     let Some(claim) = &mut child.claim else { return Ok(()) };
-    if let Some(upto) = claim.ask(seq, now) {
+    if let Some(upto) = claim.poll_request(seq, now) {
         raise(events, Event::NeedClaim { ike: child.ike, child: child.spi_in, upto });
     }
     if claim.covers(seq) { Ok(()) } else { Err(DropReason::Claim) }
 }
 
-/// Counts a good packet; notes that the peer uses this child, and from where (`moves`: only a packet that advances the
-/// window may move the peer, else an old one that was held back would).
+/// Counts a valid packet, and reports first use and address changes. `moves` is set only if the packet advanced the
+/// window; otherwise an old, delayed packet could redirect the SA.
 //= CL-33
 //= IK-99
-fn heard(child: &mut Child, now: Millis, events: &mut Vec<Event>, moves: Option<(Origin, SocketAddr)>) {
+fn record_inbound(
+    child: &mut Child,
+    now: Millis,
+    events: &mut Vec<Event>,
+    moves: Option<(Origin, SocketAddr)>,
+) {
     let stats = &child.stats;
     stats.packets_in.store(stats.packets_in.load(Relaxed) + 1, Relaxed);
     stats.octets_in.store(child.octets_in, Relaxed);
     stats.edge.store(child.window.edge().0, Relaxed);
-    stats.heard_ms.store(now.0, Relaxed);
+    stats.last_inbound_ms.store(now.0, Relaxed);
     let (ike, spi_in) = (child.ike, child.spi_in);
-    if !child.heard {
-        child.heard = raise(events, Event::FirstInbound { ike, child: spi_in });
+    if !child.confirmed {
+        child.confirmed = raise(events, Event::FirstInbound { ike, child: spi_in });
     }
     let Some((origin, peer)) = moves else { return };
     let path = child.path;
@@ -174,7 +184,7 @@ fn heard(child: &mut Child, now: Millis, events: &mut Vec<Event>, moves: Option<
     }
 }
 
-/// What RFC 4301 and 4303 want auditable, with SPI, sequence number and sender.
+/// Returns the auditable event of RFC 4301 and 4303 for a drop, with SPI, sequence number and sender.
 //= ES-27
 fn audit(reason: DropReason, packet: &[u8], peer: SocketAddr) -> Option<Event> {
     let header = wire::esp::Packet::new(packet).ok()?;

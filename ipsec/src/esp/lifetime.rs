@@ -1,13 +1,13 @@
-//! How much one child SA may carry (RFC 4301, 4.4.2.1): a soft limit asks for a rekey, a hard one ends the SA.
+//! Volume limits of a Child SA (RFC 4301, 4.4.2.1): the soft limit triggers a rekey, the hard limit ends the SA.
 //!
-//! Time is the control side's; here are packets, octets and numbers. Without extended numbers the counter must not
-//! cycle, and numbers that were granted but skipped count as used, so a rekey is asked for at half of 2^32 (about
-//! two hours of 3 Gbit/s in full-size packets, and room for hundreds of takeovers). With them the 40-bit IV
-//! counter of an epoch is the limit of an AEAD, and for CBC the number of octets under one key (AL-3).
+//! The control plane handles time limits; this module handles bytes and sequence numbers. Without ESN the counter must
+//! not cycle, and granted but skipped numbers count as used, so a rekey is requested at half of 2^32 (about two hours
+//! at 3 Gbit/s in full-size packets, leaving room for hundreds of takeovers). With ESN an AEAD is limited by the 40-bit
+//! IV counter of an epoch, and CBC by the number of bytes under one key (AL-3).
 
 use crate::record::EspSuite;
 
-/// Without ESN: half of what there is.
+/// Without ESN: half of the sequence number space.
 const NUMBERS_SOFT: u64 = 1 << 31;
 const NUMBERS_HARD: u64 = u32::MAX as u64;
 
@@ -15,23 +15,23 @@ const NUMBERS_HARD: u64 = u32::MAX as u64;
 const NUMBERS_ESN_SOFT: u64 = 1 << 38;
 const NUMBERS_ESN_HARD: u64 = 3 << 38;
 
-/// CBC: 2^36 blocks of 16 octets, where two equal ciphertext blocks have a chance of 2^-57.
+/// CBC: 2^36 blocks of 16 bytes, at which the probability of a ciphertext block collision is 2^-57.
 const CBC_OCTETS_SOFT: u64 = 1 << 39;
 const CBC_OCTETS_HARD: u64 = 1 << 40;
 
-/// A configured rekey volume leaves this share above it before the SA stops, in per cent.
+/// How far the hard limit lies above a configured rekey volume, in percent.
 const HARD_ABOVE_SOFT_PERCENT: u64 = 50;
 
-/// Soft and hard limits of one child SA; octets count each direction for itself.
+/// The soft and hard limits of one Child SA. Bytes are counted per direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    pub octets: Pair,
-    /// The highest number in use, either way.
-    pub numbers: Pair,
+    pub octets: Threshold,
+    /// Limits on the highest sequence number in either direction.
+    pub numbers: Threshold,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pair {
+pub struct Threshold {
     pub soft: u64,
     pub hard: u64,
 }
@@ -39,38 +39,39 @@ pub struct Pair {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Age {
     Fresh,
-    /// Still good; wants a rekey.
+    /// Still usable, but due for a rekey.
     Soft,
     /// Nothing is sent or accepted any more.
     Hard,
 }
 
 impl Limits {
-    /// What the suite allows; `rekey_octets` is the configured volume, 0 for none.
+    /// Returns the limits for `suite`. `rekey_octets` is the configured volume, or 0 for none.
     //= ES-26
     //= AL-3
     //= ES-13
     pub fn new(suite: &EspSuite, rekey_octets: u64) -> Limits {
         let configured = match rekey_octets {
-            0 => Pair::NONE,
-            soft => {
-                Pair { soft, hard: soft.saturating_add(soft / 100 * HARD_ABOVE_SOFT_PERCENT).max(soft + 1) }
-            }
+            0 => Threshold::NONE,
+            soft => Threshold {
+                soft,
+                hard: soft.saturating_add(soft / 100 * HARD_ABOVE_SOFT_PERCENT).max(soft + 1),
+            },
         };
         let octets = if suite.protection.is_aead() {
             configured
         } else {
-            configured.lower(Pair { soft: CBC_OCTETS_SOFT, hard: CBC_OCTETS_HARD })
+            configured.lower(Threshold { soft: CBC_OCTETS_SOFT, hard: CBC_OCTETS_HARD })
         };
         let numbers = if suite.esn {
-            Pair { soft: NUMBERS_ESN_SOFT, hard: NUMBERS_ESN_HARD }
+            Threshold { soft: NUMBERS_ESN_SOFT, hard: NUMBERS_ESN_HARD }
         } else {
-            Pair { soft: NUMBERS_SOFT, hard: NUMBERS_HARD }
+            Threshold { soft: NUMBERS_SOFT, hard: NUMBERS_HARD }
         };
         Limits { octets, numbers }
     }
 
-    /// How old an SA is that has carried so many octets, with `number` about to be used.
+    /// Classifies an SA that has carried `octets` bytes and is about to use sequence number `number`.
     pub fn age(&self, octets: u64, number: u64) -> Age {
         if octets >= self.octets.hard || number > self.numbers.hard {
             Age::Hard
@@ -82,11 +83,11 @@ impl Limits {
     }
 }
 
-impl Pair {
-    const NONE: Pair = Pair { soft: u64::MAX, hard: u64::MAX };
+impl Threshold {
+    const NONE: Threshold = Threshold { soft: u64::MAX, hard: u64::MAX };
 
-    fn lower(self, other: Pair) -> Pair {
-        Pair { soft: self.soft.min(other.soft), hard: self.hard.min(other.hard) }
+    fn lower(self, other: Threshold) -> Threshold {
+        Threshold { soft: self.soft.min(other.soft), hard: self.hard.min(other.hard) }
     }
 }
 
@@ -109,7 +110,7 @@ mod tests {
     //= test ES-26
     //= test AL-3
     #[test]
-    fn limits_by_table() {
+    fn age_follows_soft_and_hard_limits() {
         let gcm = suite(Cipher::AesGcm256, None, false);
         let gcm_esn = suite(Cipher::AesGcm256, None, true);
         let cbc_esn = suite(Cipher::AesCbc128, Some(Integ::HmacSha256_128), true);

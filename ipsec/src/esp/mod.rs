@@ -5,22 +5,22 @@
 //!   out   inner packet -> Routes -> Selectors -> Numbers -> trailer -> SealKey -> ESP packet
 //! ```
 //!
-//! | file | its one idea |
+//! | file | purpose |
 //! |---|---|
-//! | `table` | which child SAs there are, and which of them may send |
-//! | `child` | one of them |
-//! | `inbound`, `outbound` | the two directions, in batches |
-//! | `replay` | numbers that were received |
-//! | `block` | numbers that may be sent |
-//! | `claim` | numbers that may be received, where nothing may come twice |
-//! | `pace` | when to ask for more of either |
-//! | `lifetime` | how much one SA may carry |
-//! | `flow`, `selectors`, `routes` | what a packet shows, whether it fits an SA, which SAs to ask |
-//! | `tunnel`, `pmtu` | trailer, congestion marks, lengths, fragments, ICMP answers |
-//! | `too_big` | what a router says of our packets |
+//! | `table` | the installed Child SAs, and which of them may send |
+//! | `child` | one Child SA |
+//! | `inbound`, `outbound` | batch processing in each direction |
+//! | `replay` | the anti-replay window |
+//! | `block` | the sequence numbers that may be sent |
+//! | `claim` | the sequence numbers that may be accepted with `replay = "strict"` |
+//! | `pace` | when to request the next block or claim |
+//! | `lifetime` | the volume limits of an SA |
+//! | `flow`, `selectors`, `routes` | inner header parsing, selector matching, SA lookup |
+//! | `tunnel`, `pmtu` | trailer, ECN, lengths, fragmentation, ICMP errors |
+//! | `too_big` | ICMP "too big" errors about outer packets |
 //!
-//! What holds everywhere: nothing happens for a segment that is not served by our running incarnation, and nothing is
-//! sent without a number of a block that was committed to the epoch under which the segment is served (I2, I6).
+//! Invariants: no packet is processed for a segment that the running incarnation does not serve, and no packet is sent
+//! without a sequence number from a block committed to the epoch that serves the segment (I2, I6).
 
 pub mod block;
 pub mod checksum;
@@ -47,11 +47,11 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
-pub use child::{Carried, Child, ChildStats};
+pub use child::{Child, ChildStats, MigratedChild};
 pub use drops::{DropReason, Drops};
 pub use flow::Flow;
 pub use inbound::{Arrival, Origin};
 pub use outbound::Sealer;
 pub use routes::Routes;
-pub use table::{ChildIndex, Event, Install, Refused, Replay, Table};
-pub use too_big::{About, TooBig};
+pub use table::{ChildIndex, Event, Install, Replay, Table, TableError};
+pub use too_big::{QuotedHeader, TooBig};

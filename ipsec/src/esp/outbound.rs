@@ -1,11 +1,11 @@
-//! From inner packets to ESP packets (RFC 4303, 3.3).
+//! Outbound processing: from inner packets to ESP packets (RFC 4303, 3.3).
 //!
 //! ```text
-//!   select(flow) ─> child ─> sealer(child) ─> seal(packet, slot) ─> seal(packet, slot) ─> ... ─> dropped: counts, asks
+//!   select(flow) ─> child ─> sealer(child) ─> seal(packet, slot) ─> ... ─> drop: publish counters, request a block
 //! ```
 //!
-//! A sealer serves the packets of one flow or super-packet, which all leave on one child. The caller owns the memory:
-//! it lends the inner packet and a slot of `sealed_len` octets, and sends what was sealed to `path` with `tos`.
+//! A sealer handles the packets of one flow or super-packet, which all use the same Child SA. The caller owns the
+//! memory: it provides the inner packet and a slot of `sealed_len` bytes, and sends the result to `path` with `tos`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -19,7 +19,7 @@ use crate::spec::ESP_HEADER_LEN;
 use crate::types::Millis;
 use crate::wire;
 
-/// Seals packets for one child. Dropping it publishes the child's counters and asks for more numbers if needed.
+/// Seals packets for one Child SA. On drop it publishes the counters and requests more sequence numbers if needed.
 #[derive(Debug)]
 pub struct Sealer<'a> {
     child: &'a mut Child,
@@ -29,7 +29,7 @@ pub struct Sealer<'a> {
 }
 
 impl Table {
-    /// A sealer for `child`, as `select` found it.
+    /// Returns a sealer for `child`, an index from `select`.
     pub fn sealer(&mut self, child: ChildIndex, now: Millis) -> Result<Sealer<'_>, DropReason> {
         let Some(Some(child)) = self.children.get_mut(child.0 as usize) else {
             return Err(DropReason::NoPolicy);
@@ -39,7 +39,7 @@ impl Table {
 }
 
 impl Sealer<'_> {
-    /// Where the packets go.
+    /// Returns the outer path.
     pub fn path(&self) -> &Path {
         &self.child.path
     }
@@ -48,18 +48,18 @@ impl Sealer<'_> {
         self.child
     }
 
-    /// The length of the ESP packet around `inner` octets.
+    /// Returns the length of the ESP packet for an inner packet of `inner` bytes.
     pub fn sealed_len(&self, inner: usize) -> usize {
         Layout::new(self.child.protection(), inner).total
     }
 
-    /// How many numbers may be used now.
+    /// Returns how many sequence numbers are available now.
     pub fn numbers_left(&self) -> u64 {
-        if self.child.seal.is_some() { self.child.numbers.left() } else { 0 }
+        if self.child.seal.is_some() { self.child.numbers.remaining() } else { 0 }
     }
 
-    /// Writes the ESP packet around `inner` into the start of `slot` (at least `sealed_len` octets); its length.
-    /// `Block`: no number is left, wait for a grant. `Expired`: the SA is at its hard limit.
+    /// Writes the ESP packet for `inner` to the start of `slot` (at least `sealed_len` bytes) and returns its length.
+    /// Fails with `Block` if no sequence number is left until the next grant, or `Expired` at the SA's hard limit.
     //= ES-9
     //= ES-17
     pub fn seal(&mut self, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {
@@ -70,7 +70,7 @@ impl Sealer<'_> {
             return Err(DropReason::Malformed);
         }
         let octets = child.octets_out + layout.total as u64;
-        if child.grow(octets, child.numbers.next().0, self.events) == Age::Hard {
+        if child.check_limits(octets, child.numbers.next().0, self.events) == Age::Hard {
             return Err(DropReason::Expired);
         }
         let esn = child.esn();
@@ -99,7 +99,7 @@ impl Drop for Sealer<'_> {
             stats.next_number.store(child.numbers.next().0, Relaxed);
         }
         if self.events.len() < self.events.capacity()
-            && let Some(count) = child.numbers.ask(self.now)
+            && let Some(count) = child.numbers.poll_request(self.now)
         {
             raise(self.events, Event::NeedBlock { ike: child.ike, child: child.spi_in, count });
         }

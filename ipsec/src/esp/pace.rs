@@ -1,37 +1,37 @@
-//! When to ask for more numbers, and for how many: so that they last a given time at the rate of late.
+//! Paces requests for more sequence numbers, and sizes them to last a given time at the recent rate.
 
 use crate::types::Millis;
 
-/// The asks for the numbers of one direction of an SA. The number where the counter stood at one ask and at a later one
-/// gives the rate.
+/// The request state for one direction of an SA. The rate is measured from the counter value at an earlier request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pace {
-    /// When more was asked for, while that is unanswered.
-    asked: Option<Millis>,
-    mark: Option<(Millis, u64)>,
+    /// The time of the pending request, if any.
+    requested_at: Option<Millis>,
+    sample: Option<(Millis, u64)>,
 }
 
 impl Pace {
-    /// The numbers of `lasts_ms` at the rate since the mark; `None` while there was no ask.
-    pub fn numbers_of(&self, lasts_ms: u64, now: Millis, number: u64) -> Option<u64> {
-        let (at, marked) = self.mark?;
+    /// Returns how many numbers `duration_ms` needs at the rate since the last sample, or `None` before the first
+    /// request.
+    pub fn estimate(&self, duration_ms: u64, now: Millis, number: u64) -> Option<u64> {
+        let (at, sampled) = self.sample?;
         let elapsed = now.since(at).max(1);
-        Some(number.saturating_sub(marked).saturating_mul(lasts_ms) / elapsed)
+        Some(number.saturating_sub(sampled).saturating_mul(duration_ms) / elapsed)
     }
 
-    /// Whether to ask now: not while an ask is under way, unless it has had `again_ms`.
-    pub fn ask(&mut self, again_ms: u64, now: Millis, number: u64) -> bool {
-        if self.asked.is_some_and(|asked| now.since(asked) < again_ms) {
+    /// Records a request and returns true, unless a pending one is younger than `retry_ms`.
+    pub fn try_request(&mut self, retry_ms: u64, now: Millis, number: u64) -> bool {
+        if self.requested_at.is_some_and(|requested_at| now.since(requested_at) < retry_ms) {
             return false;
         }
-        self.asked = Some(now);
-        if self.mark.is_none_or(|(at, _)| now.since(at) >= again_ms) {
-            self.mark = Some((now, number));
+        self.requested_at = Some(now);
+        if self.sample.is_none_or(|(at, _)| now.since(at) >= retry_ms) {
+            self.sample = Some((now, number));
         }
         true
     }
 
-    pub fn answered(&mut self) {
-        self.asked = None;
+    pub fn clear_pending(&mut self) {
+        self.requested_at = None;
     }
 }

@@ -1,13 +1,13 @@
-//! Packets that are too long: what fits through a tunnel, what to tell the sender, how to cut (RFC 4301, 8.2).
+//! Path MTU handling for inner packets: tunnel overhead, ICMP errors and fragmentation (RFC 4301, 8.2).
 //!
 //! ```text
 //!   outer MTU ─ IP ─ (UDP) ─ SPI, number ─ IV ─ [ inner | pad | 2 ] ─ ICV        [ ] is a multiple of the alignment
 //! ```
 //!
-//! An inner packet that is too long is answered with ICMP "fragmentation needed" or ICMPv6 "packet too big" when it
-//! must not be cut, else cut before it is encrypted, so that the peer needs no reassembly of outer packets (ES-20).
-//! The answer comes from the address that the sender wanted to reach: it is the only one that is sure to pass the
-//! reverse path filters between here and there.
+//! An oversized inner packet that must not be fragmented triggers ICMP "fragmentation needed" or ICMPv6 "packet too
+//! big". Any other is fragmented before encryption, so that the peer need not reassemble outer packets (ES-20). The
+//! ICMP error uses the original destination as its source, because only that address is sure to pass the reverse path
+//! filters on the way back.
 
 use std::net::IpAddr;
 
@@ -17,11 +17,11 @@ use super::tunnel::Layout;
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN, UDP_HEADER_LEN};
 use crypto::cipher::Protection;
 
-/// The least MTU that IPv4 (RFC 791) and IPv6 (RFC 8200) guarantee. We never claim a smaller one.
+/// The minimum MTUs of IPv4 (RFC 791) and IPv6 (RFC 8200). A smaller one is never reported.
 pub const IPV4_MTU_MIN: usize = 576;
 pub const IPV6_MTU_MIN: usize = 1280;
 
-/// Longest ICMP answer: RFC 1812, 4.3.2.3 and RFC 4443, 2.4.
+/// The maximum length of an ICMP error: RFC 1812, 4.3.2.3 and RFC 4443, 2.4.
 const ICMPV4_LEN_MAX: usize = 576;
 const ICMPV6_LEN_MAX: usize = 1280;
 pub const ICMP_LEN_MAX: usize = 1280;
@@ -29,7 +29,7 @@ pub const ICMP_LEN_MAX: usize = 1280;
 const ICMP_HEADER: usize = 8;
 const TTL: u8 = 64;
 
-/// What surrounds the ESP packet.
+/// The outer headers of an ESP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outer {
     pub ipv6: bool,
@@ -42,13 +42,13 @@ impl Outer {
         if self.udp { ip + UDP_HEADER_LEN } else { ip }
     }
 
-    /// The length on the wire of an inner packet.
+    /// Returns the outer packet length for an inner packet of `inner` bytes.
     //= ES-21
     pub fn len(self, protection: Protection, inner: usize) -> usize {
         self.headers() + Layout::new(protection, inner).total
     }
 
-    /// The longest inner packet that fits into an outer one of `mtu` octets.
+    /// Returns the size of the largest inner packet that fits an outer MTU of `mtu`.
     //= ES-21
     pub fn inner_mtu(self, protection: Protection, mtu: usize) -> usize {
         let fixed = self.headers() + ESP_HEADER_LEN + protection.iv_len() + protection.icv_len();
@@ -57,26 +57,26 @@ impl Outer {
     }
 }
 
-/// What becomes of an inner packet that is longer than `mtu`.
+/// The action for an inner packet that exceeds the MTU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TooLong {
-    /// Tell the sender: `too_big_reply`.
-    Tell,
-    /// Cut it: `Fragments`.
-    Cut,
+    /// Send an ICMP error; see `too_big_reply`.
+    SendIcmp,
+    /// Fragment it; see `Fragments`.
+    Fragment,
 }
 
-/// The sender decides for IPv4 by the DF bit; IPv6 packets are never cut on their way.
+/// Chooses the action from the IPv4 DF bit. IPv6 packets are never fragmented in transit.
 //= ES-20
 pub fn too_long(flow: &Flow) -> TooLong {
-    if flow.dont_fragment { TooLong::Tell } else { TooLong::Cut }
+    if flow.dont_fragment { TooLong::SendIcmp } else { TooLong::Fragment }
 }
 
-/// Writes the ICMP message that tells the sender of `packet` the length that fits, into `out` (at least
-/// `ICMP_LEN_MAX` octets); its length. `None` where no error message may be sent (RFC 1122, 3.2.2; RFC 4443, 2.4).
+/// Writes the ICMP error that reports `mtu` to the sender of `packet` into `out` (at least `ICMP_LEN_MAX` bytes) and
+/// returns its length. Returns `None` if no error may be sent (RFC 1122, 3.2.2; RFC 4443, 2.4).
 //= ES-20
 pub fn too_big_reply(packet: &[u8], flow: &Flow, mtu: usize, out: &mut [u8]) -> Option<usize> {
-    if !may_be_answered(flow) {
+    if !may_send_error(flow) {
         return None;
     }
     match (flow.source, flow.destination) {
@@ -127,21 +127,21 @@ pub fn too_big_reply(packet: &[u8], flow: &Flow, mtu: usize, out: &mut [u8]) -> 
     }
 }
 
-/// Not for error messages, not for fragments behind the first, not to or about groups.
-fn may_be_answered(flow: &Flow) -> bool {
+/// Returns false for ICMP errors, non-initial fragments, and packets from or to multicast or broadcast addresses.
+fn may_send_error(flow: &Flow) -> bool {
     let group = |ip: IpAddr| ip.is_multicast() || ip.is_unspecified() || ip == IpAddr::from([255; 4]);
-    // "Packet too big" is the one ICMPv6 error that a packet for a group may cause (RFC 4443, 2.4 e.3).
+    // "Packet too big" may be sent in response to an IPv6 multicast packet (RFC 4443, 2.4 e.3).
     let about_group = flow.destination.is_ipv4() && group(flow.destination);
     let is_error = match (flow.protocol, flow.ports) {
         (_, Ports::Hidden) => true,
-        (protocol::ICMP, Ports::Shown { source, .. }) => matches!(source >> 8, 3 | 4 | 5 | 11 | 12),
-        (protocol::ICMPV6, Ports::Shown { source, .. }) => source >> 8 < 128,
+        (protocol::ICMP, Ports::Visible { source, .. }) => matches!(source >> 8, 3 | 4 | 5 | 11 | 12),
+        (protocol::ICMPV6, Ports::Visible { source, .. }) => source >> 8 < 128,
         _ => false,
     };
     !is_error && !about_group && !group(flow.source)
 }
 
-/// Cuts an IPv4 packet (RFC 791, 3.2). Options are copied into every fragment only where they say so.
+/// Fragments an IPv4 packet (RFC 791, 3.2). Only options with the "copied" flag appear in every fragment.
 #[derive(Debug)]
 pub struct Fragments<'a> {
     packet: &'a [u8],
@@ -152,7 +152,8 @@ pub struct Fragments<'a> {
 }
 
 impl<'a> Fragments<'a> {
-    /// `packet` ends where it states. `None` if it is not IPv4 or `mtu` leaves no room behind its header.
+    /// `packet` must have exactly its stated length. Returns `None` if it is not IPv4 or `mtu` leaves no room for
+    /// payload.
     //= ES-20
     pub fn new(packet: &'a [u8], mtu: usize) -> Option<Fragments<'a>> {
         let header = match packet.first()? >> 4 {
@@ -166,7 +167,7 @@ impl<'a> Fragments<'a> {
         (size > 0).then_some(Fragments { packet, header, size, at: 0 })
     }
 
-    /// Writes the next fragment into `out` (at least `mtu` octets); its length, `None` after the last.
+    /// Writes the next fragment into `out` (at least `mtu` bytes) and returns its length, or `None` after the last.
     pub fn next_into(&mut self, out: &mut [u8]) -> Option<usize> {
         let payload = &self.packet[self.header..];
         let rest = payload.get(self.at..).filter(|rest| !rest.is_empty())?;
@@ -189,7 +190,7 @@ impl<'a> Fragments<'a> {
         };
         out[0] = 0x40 | (len / 4) as u8;
         out[2..4].copy_from_slice(&((len + part) as u16).to_be_bytes());
-        // The packet may itself be a fragment: offsets add up, and only its own last part may be the last.
+        // The packet may itself be a fragment: offsets add up, and its last piece keeps the original MF bit.
         let before = u16::from_be_bytes([self.packet[6], self.packet[7]]);
         let offset = (before & 0x1fff) + (self.at / 8) as u16;
         let more = if more { 0x2000 } else { before & 0x2000 };
@@ -201,7 +202,8 @@ impl<'a> Fragments<'a> {
     }
 }
 
-/// The options with the "copied" flag, padded to four octets; their length. Broken options end the list.
+/// Copies the options with the "copied" flag, padded to four octets, and returns their length. Stops at a malformed
+/// option.
 fn copied_options(mut options: &[u8], out: &mut [u8]) -> usize {
     let mut len = 0;
     while let [kind @ 1..=255, rest @ ..] = options {
@@ -229,7 +231,7 @@ mod tests {
 
     //= test ES-21
     #[test]
-    fn the_overhead_of_every_combination() {
+    fn overhead_matches_rfcs_for_every_combination() {
         // From the RFCs: IV and alignment of the cipher (4106, 7634, 3602), ICV of the cipher or of 4868 and 2404.
         let parts = |protection: Protection| match protection.cipher() {
             Cipher::AesCbc128 | Cipher::AesCbc256 => match protection.integ() {
@@ -264,13 +266,13 @@ mod tests {
 
     //= test ES-20
     #[test]
-    fn a_sender_is_told_what_fits() {
+    fn too_big_reply_reports_mtu() {
         for (source, destination, expected) in
             [("10.0.0.1", "10.9.0.7", 1_400), ("2001:db8::1", "2001:db8:9::7", 1_400)]
         {
             let packet = udp(source, destination, (1, 2), 2_000);
             let flow = Flow::of(&packet).unwrap();
-            assert_eq!(too_long(&flow), TooLong::Tell);
+            assert_eq!(too_long(&flow), TooLong::SendIcmp);
             let mut out = [0; ICMP_LEN_MAX];
             let len = too_big_reply(&packet, &flow, expected, &mut out).unwrap();
             let reply = &out[..len];
@@ -298,8 +300,8 @@ mod tests {
         for (packet, answered, why) in [
             (ipv4("10.0.0.1", "10.0.0.2", 1, &[8, 0, 0, 0]), true, "an echo request"),
             (ipv4("10.0.0.1", "10.0.0.2", 1, &[3, 4, 0, 0]), false, "an ICMP error"),
-            (ipv4("10.0.0.1", "224.0.0.9", 17, &[0; 8]), false, "a packet for a group"),
-            (ipv4("0.0.0.0", "10.0.0.2", 17, &[0; 8]), false, "from nobody"),
+            (ipv4("10.0.0.1", "224.0.0.9", 17, &[0; 8]), false, "a multicast packet"),
+            (ipv4("0.0.0.0", "10.0.0.2", 17, &[0; 8]), false, "an unspecified source"),
         ] {
             let flow = Flow::of(&packet).unwrap();
             assert_eq!(too_big_reply(&packet, &flow, 1_400, &mut out).is_some(), answered, "{why}");
@@ -308,10 +310,10 @@ mod tests {
 
     //= test ES-20
     #[test]
-    fn a_packet_is_cut_and_comes_together_again() {
+    fn fragments_reassemble_to_original_packet() {
         let mut packet = udp("10.0.0.1", "10.9.0.7", (1, 2), 3_000);
         packet[6..8].fill(0);
-        assert_eq!(too_long(&Flow::of(&packet).unwrap()), TooLong::Cut);
+        assert_eq!(too_long(&Flow::of(&packet).unwrap()), TooLong::Fragment);
         // Options: NOP, a copied one (security), one that is not (timestamp).
         let options = [1, 130, 4, 7, 7, 68, 4, 5, 0, 0, 0, 0];
         packet.splice(20..20, options);
@@ -327,7 +329,7 @@ mod tests {
                 let header = usize::from(out[0] & 15) * 4;
                 assert_eq!(checksum::fold(checksum::sum(&out[..header])), 0xffff);
                 assert_eq!(usize::from(u16::from_be_bytes([out[2], out[3]])), len);
-                assert_eq!(out[4..6], packet[4..6], "the identification stays");
+                assert_eq!(out[4..6], packet[4..6], "the identification is preserved");
                 let field = u16::from_be_bytes([out[6], out[7]]);
                 assert_eq!(usize::from(field & 0x1fff) * 8, payload.len());
                 let expected = if payload.is_empty() { &options[..] } else { &options[1..5] };
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_options_do_no_harm() {
+    fn malformed_options_end_the_list() {
         let mut out = [0; 40];
         for (options, copied) in
             [(&[130u8][..], 0), (&[130, 0], 0), (&[130, 9, 1, 1], 0), (&[130, 2, 0, 0], 4)]

@@ -3,7 +3,7 @@
 //! ```text
 //!   number  ─┬─ too old ── drop      ┌──────────── WINDOW ────────────┐
 //!            ├─ bit set ── drop      │ . 1 1 . 1 1 1 1 . . 1 1 1 1 1 T  -> newer numbers move the edge T
-//!            └─ else: open the packet; only its good integrity value updates the window
+//!            └─ else: open the packet; the window is updated only if the ICV is valid
 //! ```
 //!
 //! The ring holds one word more than the window, so the edge moves by clearing whole words and nothing is shifted.
@@ -12,27 +12,27 @@
 
 use crate::types::EspSeq;
 
-/// How far behind the highest number a packet may come. Must stay below 2^31, for the inference of the high half.
+/// The window size in packets. Must stay below 2^31 so that the high half can be inferred.
 pub const WINDOW: u64 = 2048;
 
 const WORD: u64 = 64;
 const WORDS: usize = (WINDOW / WORD) as usize + 1;
 const _: () = assert!(WINDOW.is_multiple_of(WORD) && WINDOW >= 1024 && WINDOW < 1 << 31);
 
-/// What was received on one SA.
+/// The sequence numbers received on one SA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// The highest number that a good packet had; 0 before the first.
+    /// The highest authenticated sequence number; 0 before the first packet.
     top: u64,
     esn: bool,
     seen: [u64; WORDS],
 }
 
-/// A window as it is handed over at a planned move.
+/// An exported window, transferred in a planned migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WindowState {
     pub edge: EspSeq,
-    /// `WINDOW` bits and a spare word, as they lie in the ring.
+    /// `WINDOW` bits and a spare word, in ring order.
     pub seen: Vec<u64>,
 }
 
@@ -45,7 +45,7 @@ impl Window {
         Window { top: 0, esn, seen: [0; WORDS] }
     }
 
-    /// A window that takes everything up to `edge` as seen: what a new owner knows after a crash (CL-14).
+    /// Creates a window in which everything up to `edge` counts as seen, for a new owner after a crash (CL-14).
     pub fn after(edge: EspSeq, esn: bool) -> Window {
         let mut window = Window { top: edge.0, esn, seen: [u64::MAX; WORDS] };
         // Numbers above the edge that share its word are not seen yet.
@@ -62,19 +62,19 @@ impl Window {
         WindowState { edge: self.edge(), seen: self.seen.to_vec() }
     }
 
-    /// The highest number received.
+    /// Returns the highest sequence number received.
     pub fn edge(&self) -> EspSeq {
         EspSeq(self.top)
     }
 
-    /// Moves the edge up to `edge`, with everything below taken as seen. Never moves it down.
+    /// Raises the edge to `edge` and marks everything below as seen. Never lowers it.
     pub fn raise(&mut self, edge: EspSeq) {
         if edge.0 > self.top {
             *self = Window::after(edge, self.esn);
         }
     }
 
-    /// The full number that `low` stands for (RFC 4303, appendix A2.2).
+    /// Infers the full sequence number from its low half (RFC 4303, appendix A2.2).
     //= ES-12
     pub fn infer(&self, low: u32) -> EspSeq {
         if !self.esn {
@@ -83,17 +83,17 @@ impl Window {
         let (top_high, top_low) = (self.top >> 32, self.top & 0xffff_ffff);
         let low = u64::from(low);
         let high = if top_low >= WINDOW - 1 {
-            // The window lies in one subspace: what is below it belongs to the next.
+            // The window lies in one subspace: a low half below it belongs to the next subspace.
             if low + WINDOW > top_low { top_high } else { top_high + 1 }
         } else {
-            // The window reaches back into the subspace before, if there is one.
+            // The window extends into the previous subspace, if there is one.
             let bottom = (top_low + (1 << 32)) - (WINDOW - 1);
             if low >= bottom && top_high > 0 { top_high - 1 } else { top_high }
         };
         EspSeq((high << 32) | low)
     }
 
-    /// The cheap check before the packet is opened. Changes nothing.
+    /// Checks `seq` against the window without modifying it. Call this before opening the packet.
     //= ES-11
     pub fn check(&self, seq: EspSeq) -> Result<(), Replayed> {
         let seq = seq.0;
@@ -109,7 +109,7 @@ impl Window {
         Ok(())
     }
 
-    /// Marks `seq` as received: only for a packet whose integrity value was right. True when it moved the edge.
+    /// Marks `seq` as received and returns whether the edge advanced. Call this only after verifying the ICV.
     //= ES-10
     pub fn update(&mut self, seq: EspSeq) -> bool {
         let seq = seq.0;
@@ -151,7 +151,7 @@ mod tests {
 
     //= test ES-10
     #[test]
-    fn the_window_by_table() {
+    fn window_accepts_each_number_once() {
         let mut window = Window::new(false);
         for (seq, accepted, why) in [
             (0, false, "zero is never sent"),
@@ -162,12 +162,12 @@ mod tests {
             (2, false, "once"),
             (WINDOW + 3, true, "a whole window ahead"),
             (3, false, "just out of the window"),
-            (4, true, "the oldest place of the window"),
-            (4, false, "that place again"),
+            (4, true, "the oldest slot of the window"),
+            (4, false, "that slot again"),
             (10 * WINDOW, true, "far ahead: all words are cleared"),
             (9 * WINDOW, false, "just out again"),
             (9 * WINDOW + 1, true, "never seen, although its word was used before"),
-            (u64::from(u32::MAX), true, "the last number there is"),
+            (u64::from(u32::MAX), true, "the highest number"),
             (u64::from(u32::MAX), false, "and no further"),
         ] {
             assert_eq!(accept(&mut window, seq), accepted, "{seq}: {why}");
@@ -185,7 +185,7 @@ mod tests {
 
     //= test ES-12
     #[test]
-    fn the_high_half_by_table() {
+    fn high_half_is_inferred_from_edge() {
         let high = 1u64 << 32;
         for (top, low, full) in [
             (0, 1, 1),
@@ -198,7 +198,7 @@ mod tests {
             (3 * high + 5000, 10, 4 * high + 10),
             (high - 1, 0, high),
             (high - 1, u32::MAX, high - 1),
-            // The window across the border of two.
+            // The window spanning two subspaces.
             (high, 0, high),
             (high, u32::MAX, high - 1),
             (high + 5, (high + 6 - WINDOW) as u32, high + 6 - WINDOW),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_owner_takes_all_up_to_the_edge_as_seen() {
+    fn window_after_edge_rejects_all_earlier_numbers() {
         for edge in [0, 1, 63, 64, 65, 5000, 1 << 20] {
             let mut window = Window::after(EspSeq(edge), false);
             for seq in edge.saturating_sub(2 * WINDOW)..=edge {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_window_is_the_same_window() {
+    fn window_survives_export_and_import() {
         let mut window = Window::new(false);
         for seq in [1, 5, 6, 9000, 8999, 8000] {
             accept(&mut window, seq);

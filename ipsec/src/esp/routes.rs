@@ -1,7 +1,7 @@
-//! Which SAs may carry packets for an inner destination: longest prefix first.
+//! Looks up candidate SAs by inner destination address, longest prefix first.
 //!
-//! A map per prefix length that occurs, tried from the longest to the shortest. Leased addresses are all /32 or /128,
-//! so remote access needs one probe; site-to-site networks add a few. Ranges that are no prefix are split into some.
+//! There is one map per prefix length in use, probed from longest to shortest. Leased addresses are all /32 or /128, so
+//! remote access needs one probe; site-to-site networks add a few. Other address ranges are split into prefixes.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ struct Family<T> {
     levels: Vec<(u32, Level<T>)>,
 }
 
-/// The remote selectors of many SAs, which `T` names: the place of a child in a table, the SPI of an IKE SA.
+/// An index of remote selectors. `T` identifies an SA: a Child SA's table index, or an IKE SA's SPI.
 #[derive(Clone, Debug)]
 pub struct Routes<T> {
     ipv4: Family<T>,
@@ -57,7 +57,7 @@ impl<T: Copy + PartialEq> Routes<T> {
         family.levels.retain(|(_, level)| !level.is_empty());
     }
 
-    /// The candidates for `destination`: each list newest last, the longest prefix first.
+    /// Returns the candidate lists for `destination`, longest prefix first. Each list has its newest SA last.
     pub fn candidates(&self, destination: IpAddr) -> impl Iterator<Item = &[T]> + '_ {
         let (family, width) = match destination {
             IpAddr::V4(_) => (&self.ipv4, 32),
@@ -67,7 +67,7 @@ impl<T: Copy + PartialEq> Routes<T> {
         family
             .levels
             .iter()
-            .filter_map(move |(length, level)| level.get(&cut(address, *length, width)).map(Vec::as_slice))
+            .filter_map(move |(length, level)| level.get(&mask(address, *length, width)).map(Vec::as_slice))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -95,13 +95,13 @@ impl<T> Family<T> {
     }
 }
 
-/// `address` with all but its first `length` of `width` bits cleared.
-fn cut(address: u128, length: u32, width: u32) -> u128 {
+/// Keeps the first `length` of `width` bits of `address` and clears the rest.
+fn mask(address: u128, length: u32, width: u32) -> u128 {
     let host = width - length;
     address.checked_shr(host).and_then(|kept| kept.checked_shl(host)).unwrap_or(0)
 }
 
-/// The prefixes that together are `start..=end`, at most two of a length.
+/// Splits `start..=end` into prefixes, at most two of each length.
 fn prefixes(start: u128, end: u128, width: u32) -> impl Iterator<Item = (u128, u32)> {
     let mut next = (start <= end).then_some(start);
     std::iter::from_fn(move || {
@@ -166,7 +166,7 @@ mod tests {
         for (child, selector) in [(1, "10.0.0.0/8"), (3, "10.9.0.7/32"), (4, "::/0"), (5, "2001:db8::/32")] {
             routes.remove(&net(selector), ChildIndex(child));
         }
-        assert!(routes.is_empty(), "nothing is left behind");
+        assert!(routes.is_empty(), "no entries remain");
     }
 
     #[test]

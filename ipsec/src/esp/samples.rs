@@ -1,10 +1,10 @@
-//! Packets for the tests of this folder.
+//! Sample packets for the ESP tests.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::checksum;
 
-/// An IPv4 packet with a right header checksum, not to be fragmented.
+/// Builds an IPv4 packet with a valid header checksum and DF set.
 pub fn ipv4(source: &str, destination: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let source: Ipv4Addr = source.parse().unwrap();
     let destination: Ipv4Addr = destination.parse().unwrap();
@@ -29,7 +29,7 @@ pub fn ipv6(source: &str, destination: &str, next: u8, payload: &[u8]) -> Vec<u8
     packet
 }
 
-/// A UDP datagram in an IP packet of the family of the addresses, `payload` octets long.
+/// Builds a UDP packet with `payload` bytes of data, in the address family of `source`.
 pub fn udp(source: &str, destination: &str, ports: (u16, u16), payload: usize) -> Vec<u8> {
     let mut datagram = Vec::new();
     datagram.extend(ports.0.to_be_bytes());

@@ -1,7 +1,7 @@
-//! Does a packet belong to an SA (RFC 4301, 4.4.1 and 5.2)? The traffic selectors of a child, made quick to compare.
+//! Matches packets against the traffic selectors of a Child SA (RFC 4301, 4.4.1 and 5.2).
 //!
-//! A packet fits when one selector of each side fits it: its address, the protocol, and the port of that side.
-//! Ports that a fragment hides fit "any" and "opaque" only; a port range would have to guess (RFC 4301, 7).
+//! A packet matches if one selector on each side matches that side's address and port, and the protocol. The hidden
+//! ports of a fragment match only "any" and "opaque", never a port range (RFC 4301, 7).
 
 use std::net::IpAddr;
 
@@ -9,14 +9,14 @@ use super::DropReason;
 use super::flow::{Flow, Ports};
 use crate::policy::Selector;
 
-/// The selectors of one child SA.
+/// The selectors of one Child SA, in a form that is fast to compare.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selectors {
     local: Box<[Rule]>,
     remote: Box<[Rule]>,
 }
 
-/// One selector: addresses of both families as numbers.
+/// One selector, with addresses of either family as integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Rule {
     start: u128,
@@ -33,11 +33,11 @@ enum PortRule {
     Range(u16, u16),
 }
 
-/// How a packet and a rule meet, from worst to best.
+/// How well a packet matches a rule, from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fit {
     No,
-    /// All but the ports, which the packet hides.
+    /// Everything matches except the ports, which are hidden.
     Hidden,
     Yes,
 }
@@ -48,7 +48,7 @@ impl Selectors {
         Selectors { local: rules(local), remote: rules(remote) }
     }
 
-    /// A decapsulated packet: its source must be the peer's side, its destination ours.
+    /// Checks a decapsulated packet: its source must match a remote selector, its destination a local one.
     //= ES-15
     //= IK-90
     pub fn admit_inbound(&self, flow: &Flow) -> Result<(), DropReason> {
@@ -62,7 +62,7 @@ impl Selectors {
         fit.into_result()
     }
 
-    /// An inner packet on its way out: its source must be our side.
+    /// Checks an outbound inner packet: its source must match a local selector, its destination a remote one.
     //= ES-16
     pub fn admit_outbound(&self, flow: &Flow) -> Result<(), DropReason> {
         let (source, destination) = ports(flow);
@@ -101,7 +101,7 @@ impl Rule {
         }
         match (self.ports, port) {
             (PortRule::Any, _) | (PortRule::Opaque, Port::Hidden) => Fit::Yes,
-            (PortRule::Range(start, end), Port::Shown(port)) if start <= port && port <= end => Fit::Yes,
+            (PortRule::Range(start, end), Port::Visible(port)) if start <= port && port <= end => Fit::Yes,
             (PortRule::Range(..), Port::Hidden) => Fit::Hidden,
             _ => Fit::No,
         }
@@ -110,14 +110,14 @@ impl Rule {
 
 #[derive(Clone, Copy)]
 enum Port {
-    Shown(u16),
+    Visible(u16),
     None,
     Hidden,
 }
 
 fn ports(flow: &Flow) -> (Port, Port) {
     match flow.ports {
-        Ports::Shown { source, destination } => (Port::Shown(source), Port::Shown(destination)),
+        Ports::Visible { source, destination } => (Port::Visible(source), Port::Visible(destination)),
         Ports::None => (Port::None, Port::None),
         Ports::Hidden => (Port::Hidden, Port::Hidden),
     }
@@ -146,7 +146,7 @@ impl Fit {
     }
 }
 
-/// An address as a number within its family.
+/// Converts an address to an integer within its family.
 pub(super) fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(ip) => u128::from(u32::from(ip)),
@@ -169,15 +169,15 @@ mod tests {
         Flow { source, destination, protocol, ports, tos: 0, dont_fragment: false, is_fragment: false }
     }
 
-    const HTTP: Ports = Ports::Shown { source: 1025, destination: 80 };
-    const REPLY: Ports = Ports::Shown { source: 80, destination: 1025 };
+    const HTTP: Ports = Ports::Visible { source: 1025, destination: 80 };
+    const REPLY: Ports = Ports::Visible { source: 80, destination: 1025 };
 
     //= test ES-15
     //= test ES-16
     //= test ES-22
     //= test IK-90
     #[test]
-    fn packets_by_table() {
+    fn packets_are_matched_against_selectors() {
         let whole = Selectors::new(
             &[net("10.1.0.0/16"), net("2001:db8:1::/48")],
             &[net("10.9.0.7/32"), net("2001:db8:9::7/128")],
@@ -196,9 +196,9 @@ mod tests {
         );
         let selectors = Err(DropReason::Selectors);
         let fragment = Err(DropReason::Fragment);
-        let echo_request = Ports::Shown { source: 0x0800, destination: 0x0800 };
-        let echo_reply = Ports::Shown { source: 0, destination: 0 };
-        for (sa, source, destination, protocol, ports, verdict, why) in [
+        let echo_request = Ports::Visible { source: 0x0800, destination: 0x0800 };
+        let echo_reply = Ports::Visible { source: 0, destination: 0 };
+        for (sa, source, destination, protocol, ports, expected, why) in [
             (&whole, "10.9.0.7", "10.1.2.3", 6, HTTP, Ok(()), "fits"),
             (&whole, "10.9.0.8", "10.1.2.3", 6, HTTP, selectors, "another client's address"),
             (&whole, "10.9.0.7", "10.2.2.3", 6, HTTP, selectors, "not our network"),
@@ -213,7 +213,7 @@ mod tests {
                 selectors,
                 "mapped addresses are not IPv4",
             ),
-            (&whole, "10.9.0.7", "10.1.2.3", 17, Ports::Hidden, Ok(()), "any port takes fragments"),
+            (&whole, "10.9.0.7", "10.1.2.3", 17, Ports::Hidden, Ok(()), "any port matches fragments"),
             (&whole, "10.9.0.7", "10.1.2.3", 50, Ports::None, Ok(()), "no ports"),
             (&web, "10.9.0.7", "10.1.2.3", 6, HTTP, Ok(()), "first port"),
             (
@@ -221,20 +221,20 @@ mod tests {
                 "10.9.0.7",
                 "10.1.2.3",
                 6,
-                Ports::Shown { source: 1, destination: 82 },
+                Ports::Visible { source: 1, destination: 82 },
                 selectors,
                 "past the last",
             ),
             (&web, "10.9.0.7", "10.1.2.3", 17, HTTP, selectors, "another protocol"),
             (&web, "10.9.0.7", "10.1.2.3", 6, Ports::Hidden, fragment, "a fragment"),
             (&web, "10.9.0.7", "10.2.2.3", 6, Ports::Hidden, selectors, "a fragment for elsewhere"),
-            (&opaque, "10.9.0.7", "10.1.2.3", 17, Ports::Hidden, Ok(()), "opaque takes hidden ports"),
+            (&opaque, "10.9.0.7", "10.1.2.3", 17, Ports::Hidden, Ok(()), "opaque matches hidden ports"),
             (&opaque, "10.9.0.7", "10.1.2.3", 17, HTTP, selectors, "and no others"),
             (&echo, "10.9.0.7", "10.1.2.3", 1, echo_request, Ok(()), "a type"),
             (&echo, "10.9.0.7", "10.1.2.3", 1, echo_reply, selectors, "another type"),
         ] {
             let packet = flow(source, destination, protocol, ports);
-            assert_eq!(sa.admit_inbound(&packet), verdict, "{why}");
+            assert_eq!(sa.admit_inbound(&packet), expected, "{why}");
         }
         let reply = flow("10.1.2.3", "10.9.0.7", 6, REPLY);
         assert_eq!(web.admit_outbound(&reply), Ok(()));

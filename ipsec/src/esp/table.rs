@@ -1,16 +1,16 @@
-//! The child SAs of the segments that we serve, and which of them may send.
+//! The Child SAs of the served segments, and the choice of SA for outbound packets.
 //!
 //! ```text
 //!   Serve(segment, epoch) ──> Install(child, block of that epoch) ──> packets both ways
 //!          │                        └─ a grant of a newer block ──> more numbers
-//!          └─ a new epoch: old blocks and sealing keys are void, windows stay
+//!          └─ a new epoch: old blocks and sealing keys are invalidated, windows are kept
 //! ```
 //!
-//! A sealing key is made once for each child and epoch, because its IV counter starts at zero (I1). Installing a known
-//! child again keeps the key and its counter; a child that was removed gets no new key in the same epoch.
+//! A sealing key is created once per Child SA and epoch, because its IV counter starts at zero (I1). Reinstalling a
+//! known Child SA keeps the key and its counter; a removed one gets no new key in the same epoch.
 //!
-//! Make before break (RFC 7296, 2.8): a child that the peer asked for is sent on once the peer has sent on it, or once
-//! the child that it replaces is gone. Of the usable children that select a packet the newest is taken.
+//! Make before break (RFC 7296, 2.8): a peer-initiated Child SA is used for sending once the peer has sent on it, or
+//! once the SA that it replaces is gone. Among the usable Child SAs that select a packet, the newest is chosen.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crypto::cipher::SealKey;
 use crypto::rng::Rng;
 
-use super::child::{Carried, Child, ChildStats, Kept};
+use super::child::{Child, ChildStats, MigratedChild, RetainedWindow};
 use super::claim::Claim;
 use super::hash::NumberHasher;
 use super::lifetime::{Age, Limits};
@@ -31,86 +31,86 @@ use super::{DropReason, Drops, Flow};
 use crate::record::{Block, ChildRecord, Path, Side};
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 
-/// Removed children of a segment that are remembered until its next epoch. They are refused a sealing key; the log
-/// never brings back a deleted child, so this only guards against a stale message in a queue.
+/// How many removed Child SAs per segment are remembered until the next epoch, to deny them a sealing key. The log
+/// never restores a deleted Child SA, so this guards only against a stale command in a queue.
 const REMOVED_PER_SEGMENT: usize = 4_096;
 
-/// Windows of given-up segments that are kept, in case the segment comes back to this process: 268 octets each.
-const WINDOWS_KEPT: usize = 16_384;
+/// How many windows of released segments are retained in case the segment returns to this process; 268 bytes each.
+const RETAINED_WINDOWS_MAX: usize = 16_384;
 
-/// Events between two calls of `events`. What does not fit comes again later: each is raised by a lasting state.
+/// The capacity of the event queue. An event that does not fit is raised again later, because its cause persists.
 const EVENTS_MAX: usize = 1_024;
 
-/// The place of a child in a table. Good until the table is changed: not to be kept across batches.
+/// The index of a Child SA in a table. Valid only until the table changes; do not keep it across batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChildIndex(pub(super) u32);
 
-/// What to install.
+/// The parameters for installing a Child SA.
 #[derive(Clone, Debug)]
 pub struct Install {
-    /// The IKE SA that it belongs to now.
+    /// The IKE SA that it currently belongs to.
     pub ike: Spi,
     pub child: ChildRecord,
     pub path: Path,
-    /// Octets in one direction after which a rekey is asked for; 0: none but the suite's own.
+    /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
     pub rekey_octets: u64,
-    /// The largest packet that the way to the peer takes, outer headers included.
+    /// The path MTU to the peer, including outer headers.
     pub path_mtu: usize,
-    /// What is known of the numbers received so far. Counts only for a child that is not installed yet.
+    /// The initial replay window. Used only if the Child SA is not installed yet.
     pub replay: Replay,
-    /// Counters that others may read.
+    /// Counters shared with other threads.
     pub stats: Arc<ChildStats>,
 }
 
-/// Where the inbound window of a new child starts.
+/// The initial replay window of a Child SA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Replay {
     /// Nothing was received: a new SA.
     Fresh,
     /// Everything up to this number counts as seen: a takeover (CL-14).
     After(EspSeq),
-    /// The window of the owner before us: a planned move (CL-13).
+    /// The previous owner's exact window: a planned migration (CL-13).
     Exact(WindowState),
 }
 
-/// What the table refused to do.
+/// An error from a table operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// The segment was served under this epoch or a later one before, and then given up.
+pub enum TableError {
+    /// The segment has already been served under this epoch or a later one, and then released.
     OldEpoch,
     /// The segment is not served.
     NotServed,
-    /// No such child.
+    /// No such Child SA.
     Unknown,
-    /// Keys, SPI or window do not fit the suite.
-    Unsound,
+    /// The keys, SPI or window are invalid for the suite.
+    Invalid,
 }
 
-/// Something that the control side should know.
+/// An event for the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Half of the block is used: `count` further numbers are wanted.
+    /// Half of the block is used; `count` more sequence numbers are needed.
     NeedBlock { ike: Spi, child: ChildSpi, count: u64 },
-    /// Half of what was claimed has come in: numbers of the peer up to `upto` should be (CL-14).
+    /// Half of the claim is used; inbound sequence numbers up to `upto` should be claimed (CL-14).
     NeedClaim { ike: Spi, child: ChildSpi, upto: EspSeq },
-    /// The peer of a child with `replay = "strict"` still sends numbers that an owner before us may have accepted. All of
-    /// them are lost until it has passed those, or the child is rekeyed. Told once in an epoch.
+    /// With `replay = "strict"`, the peer still sends numbers that a previous owner may have accepted. Its packets are
+    /// dropped until it passes those numbers or the Child SA is rekeyed. Reported once per epoch.
     Stranded { ike: Spi, child: ChildSpi },
-    /// The first good packet came in on this child.
+    /// The first valid packet arrived on this Child SA.
     FirstInbound { ike: Spi, child: ChildSpi },
-    /// A good packet with a new highest number came from a new address; we answer there from now on (CL-33).
+    /// A valid packet that advanced the window came from a new address, which is now used for sending (CL-33).
     PeerMoved { ike: Spi, child: ChildSpi, peer: SocketAddr },
-    /// A limit of packets or octets: rekey soon.
+    /// The soft limit on packets or bytes was reached; the SA should be rekeyed.
     SoftLimit { ike: Spi, child: ChildSpi },
-    /// Nothing passes any more: delete it.
+    /// The hard limit was reached; the SA passes no traffic and should be deleted.
     HardLimit { ike: Spi, child: ChildSpi },
-    /// A packet for an SPI of a served segment that we do not have. One in a batch is told.
+    /// A packet arrived for an unknown SPI in a served segment. At most one is reported per batch.
     UnknownSpi { child: ChildSpi, peer: SocketAddr },
-    /// A packet that failed, as RFC 4301 wants it auditable. One in a batch is told; all are counted.
+    /// An auditable drop (RFC 4301). At most one is reported per batch; all are counted.
     Audit { reason: DropReason, child: ChildSpi, number: u32, peer: SocketAddr },
 }
 
-/// All children of the served segments of one worker.
+/// The Child SAs of all segments that one worker serves.
 #[derive(Debug)]
 pub struct Table {
     served: [Option<Epoch>; Segment::COUNT],
@@ -121,8 +121,8 @@ pub struct Table {
     free: Vec<ChildIndex>,
     routes: Routes<ChildIndex>,
     removed: HashMap<u8, VecDeque<ChildSpi>>,
-    /// What was received on children of segments that were given up. With it a restarted actor goes on exactly.
-    kept: HashMap<ChildSpi, Kept>,
+    /// The replay windows of released segments. They let a restarted actor resume with exact windows.
+    retained: HashMap<ChildSpi, RetainedWindow>,
     pub(super) drops: Drops,
     pub(super) events: Vec<Event>,
     installs: u64,
@@ -144,22 +144,22 @@ impl Table {
             free: Vec::new(),
             routes: Routes::default(),
             removed: HashMap::new(),
-            kept: HashMap::new(),
+            retained: HashMap::new(),
             drops: Drops::default(),
             events: Vec::with_capacity(EVENTS_MAX),
             installs: 0,
         }
     }
 
-    /// The segment is assigned to our running incarnation under `epoch`. A higher epoch than before voids all blocks
-    /// and sealing keys of the segment; an epoch that was given up never comes back.
-    pub fn serve(&mut self, segment: Segment, epoch: Epoch) -> Result<(), Refused> {
+    /// Starts serving a segment assigned to the running incarnation under `epoch`. A higher epoch invalidates all
+    /// blocks and sealing keys of the segment; a released epoch cannot be served again.
+    pub fn serve(&mut self, segment: Segment, epoch: Epoch) -> Result<(), TableError> {
         let at = usize::from(segment.0);
         if self.served[at] == Some(epoch) {
             return Ok(());
         }
         if self.reached[at].is_some_and(|reached| epoch <= reached) {
-            return Err(Refused::OldEpoch);
+            return Err(TableError::OldEpoch);
         }
         (self.served[at], self.reached[at]) = (Some(epoch), Some(epoch));
         self.removed.remove(&segment.0);
@@ -171,10 +171,10 @@ impl Table {
         Ok(())
     }
 
-    /// The segment is no longer ours: its children and their keys go. What was received is remembered.
+    /// Stops serving a segment and removes its Child SAs and keys. Their replay windows are retained.
     pub fn unserve(&mut self, segment: Segment) {
         self.served[usize::from(segment.0)] = None;
-        self.kept.retain(|spi, _| spi.segment() != segment);
+        self.retained.retain(|spi, _| spi.segment() != segment);
         let gone: Vec<ChildSpi> = self
             .children
             .iter()
@@ -184,23 +184,23 @@ impl Table {
             .collect();
         for spi in gone {
             let Ok(child) = self.take(spi) else { continue };
-            if self.kept.len() < WINDOWS_KEPT {
-                self.kept.insert(spi, Kept::of(*child));
+            if self.retained.len() < RETAINED_WINDOWS_MAX {
+                self.retained.insert(spi, RetainedWindow::of(*child));
             }
         }
     }
 
-    /// Gives the segment up to another node: nothing is sent or received for it from now on, and what that node needs to
-    /// go on exactly is returned. This epoch is over here, whatever becomes of the move.
+    /// Releases a segment for migration: stops its traffic and returns the state that the new owner needs to resume
+    /// exactly. The epoch ends on this node even if the migration fails.
     //= CL-13
-    pub fn close(&mut self, segment: Segment, now: Millis) -> Vec<Carried> {
+    pub fn close(&mut self, segment: Segment, now: Millis) -> Vec<MigratedChild> {
         let own = self.children.iter().flatten().filter(|child| child.spi_in.segment() == segment);
-        let carried = own.map(|child| child.carry(now)).collect();
+        let migrated = own.map(|child| child.export(now)).collect();
         self.unserve(segment);
-        carried
+        migrated
     }
 
-    /// The highest epoch under which the segment was ever served here.
+    /// Returns the highest epoch under which the segment was ever served here.
     pub fn reached(&self, segment: Segment) -> Option<Epoch> {
         self.reached[usize::from(segment.0)]
     }
@@ -209,13 +209,13 @@ impl Table {
         self.served[usize::from(segment.0)]
     }
 
-    /// Adds a child, or brings a known one up to date: path, phase, IKE SA, block. A known one keeps its window and its
-    /// sealing key. The random source seeds the IVs of AES-CBC.
-    pub fn install(&mut self, install: Install, rng: &mut dyn Rng) -> Result<(), Refused> {
+    /// Adds a Child SA, or updates the path, phase, IKE SA and block of a known one, which keeps its window and sealing
+    /// key. `rng` seeds the AES-CBC IVs.
+    pub fn install(&mut self, install: Install, rng: &mut dyn Rng) -> Result<(), TableError> {
         let spi_in = install.child.spi_in;
-        let served = self.served(spi_in.segment()).ok_or(Refused::NotServed)?;
+        let served = self.served(spi_in.segment()).ok_or(TableError::NotServed)?;
         if spi_in.0 < ChildSpi::FIRST || install.child.spi_out.0 < ChildSpi::FIRST {
-            return Err(Refused::Unsound);
+            return Err(TableError::Invalid);
         }
         let block = install.child.block;
         if let Some(index) = self.by_spi.get(&spi_in.0).copied() {
@@ -230,65 +230,65 @@ impl Table {
         } else {
             self.add(install)?;
         }
-        // A block of another epoch is no error here: the record may be ahead of or behind the assignment.
+        // A block of another epoch is not an error: the record may be ahead of or behind the assignment.
         if block.epoch != served {
             return Ok(());
         }
         if let Some(child) = self.child_mut(spi_in) {
-            child.take_claim();
+            child.apply_claim();
         }
         self.grant(spi_in, block, rng)
     }
 
-    /// Further numbers for a child, or the first ones of a new epoch. A grant that came before changes nothing.
-    pub fn grant(&mut self, spi_in: ChildSpi, block: Block, rng: &mut dyn Rng) -> Result<(), Refused> {
-        let served = self.served(spi_in.segment()).ok_or(Refused::NotServed)?;
+    /// Gives a Child SA more sequence numbers, or the first ones of a new epoch. A repeated grant has no effect.
+    pub fn grant(&mut self, spi_in: ChildSpi, block: Block, rng: &mut dyn Rng) -> Result<(), TableError> {
+        let served = self.served(spi_in.segment()).ok_or(TableError::NotServed)?;
         let removed = self.removed.get(&spi_in.segment().0).is_some_and(|gone| gone.contains(&spi_in));
-        let child = self.child_mut(spi_in).ok_or(Refused::Unknown)?;
+        let child = self.child_mut(spi_in).ok_or(TableError::Unknown)?;
         if removed {
-            return Err(Refused::OldEpoch);
+            return Err(TableError::OldEpoch);
         }
-        child.numbers.grant(block, served).map_err(|_| Refused::OldEpoch)?;
+        child.numbers.grant(block, served).map_err(|_| TableError::OldEpoch)?;
         if child.seal.is_none() {
             let record = &child.installed.child;
             let (encr, integ) = (record.keys.encr_out.as_bytes(), record.keys.integ_out.as_bytes());
             let key = SealKey::new(record.suite.protection, encr, integ, served.0, rng);
-            child.seal = Some(key.map_err(|_| Refused::Unsound)?);
+            child.seal = Some(key.map_err(|_| TableError::Invalid)?);
         }
         child.stats.next_number.store(child.numbers.next().0, Relaxed);
         Ok(())
     }
 
-    /// Deletes a child and its keys.
-    pub fn remove(&mut self, spi_in: ChildSpi) -> Result<(), Refused> {
-        self.kept.remove(&spi_in);
+    /// Deletes a Child SA and its keys.
+    pub fn remove(&mut self, spi_in: ChildSpi) -> Result<(), TableError> {
+        self.retained.remove(&spi_in);
         self.take(spi_in)?;
         Ok(())
     }
 
-    /// The path of an IKE SA was changed in its record: all its children follow.
-    pub fn moved(&mut self, ike: Spi, path: Path) {
+    /// Applies the changed path of an IKE SA's record to all its Child SAs.
+    pub fn set_ike_path(&mut self, ike: Spi, path: Path) {
         for child in self.children.iter_mut().flatten().filter(|child| child.ike == ike) {
             child.installed.path = path;
             child.set_path(path);
         }
     }
 
-    /// The peer is known to use this child, though no packet came in yet: it may be sent on.
-    pub fn confirm(&mut self, spi_in: ChildSpi) -> Result<(), Refused> {
-        self.child_mut(spi_in).ok_or(Refused::Unknown)?.heard = true;
+    /// Allows sending on a Child SA that the peer is known to use, although no packet has arrived on it here.
+    pub fn confirm(&mut self, spi_in: ChildSpi) -> Result<(), TableError> {
+        self.child_mut(spi_in).ok_or(TableError::Unknown)?.confirmed = true;
         Ok(())
     }
 
-    /// Everything up to `edge` counts as received: from a mark of the owner before us.
-    pub fn raise_edge(&mut self, spi_in: ChildSpi, edge: EspSeq) -> Result<(), Refused> {
-        let child = self.child_mut(spi_in).ok_or(Refused::Unknown)?;
+    /// Marks everything up to `edge` as received, from a replay checkpoint of the previous owner.
+    pub fn raise_edge(&mut self, spi_in: ChildSpi, edge: EspSeq) -> Result<(), TableError> {
+        let child = self.child_mut(spi_in).ok_or(TableError::Unknown)?;
         child.window.raise(edge);
         child.stats.edge.fetch_max(edge.0, Relaxed);
         Ok(())
     }
 
-    /// The way to the peer takes packets of at most `path_mtu` octets.
+    /// Sets the path MTU of an IKE SA's Child SAs, in bytes.
     pub fn set_path_mtu(&mut self, ike: Spi, path_mtu: usize) {
         for child in self.children.iter_mut().flatten().filter(|child| child.ike == ike) {
             child.installed.path_mtu = path_mtu;
@@ -296,10 +296,10 @@ impl Table {
         }
     }
 
-    /// Asks again for numbers for a child that packets wait for.
-    pub fn nudge(&mut self, spi_in: ChildSpi, now: Millis) {
+    /// Requests sequence numbers again for a Child SA that has packets waiting.
+    pub fn request_block(&mut self, spi_in: ChildSpi, now: Millis) {
         let Some(index) = self.by_spi.get(&spi_in.0).copied() else { return };
-        // A sealer that seals nothing still asks.
+        // Dropping a sealer issues the request, even if nothing was sealed.
         drop(self.sealer(index, now));
     }
 
@@ -315,7 +315,7 @@ impl Table {
         self.by_spi.is_empty()
     }
 
-    /// Counts since the start; the caller adds its own.
+    /// Returns the cumulative drop counters, to which the caller adds its own drops.
     pub fn drops(&mut self) -> &mut Drops {
         &mut self.drops
     }
@@ -324,12 +324,12 @@ impl Table {
         !self.events.is_empty()
     }
 
-    /// What happened since the last call.
+    /// Drains the events raised since the last call.
     pub fn events(&mut self) -> impl Iterator<Item = Event> + '_ {
         self.events.drain(..)
     }
 
-    /// The child that an inner packet leaves on: the longest prefix, then the newest that may be used.
+    /// Selects the Child SA for an outbound packet: the longest prefix, then the newest usable SA.
     //= ES-16
     pub fn select(&self, flow: &Flow) -> Result<ChildIndex, DropReason> {
         let mut reason = DropReason::NoPolicy;
@@ -342,7 +342,7 @@ impl Table {
                     Err(_) => {}
                     Ok(()) if child.reported == Age::Hard => reason = DropReason::Expired,
                     Ok(()) if !self.may_send_on(child) => {}
-                    Ok(()) if best.is_some_and(|(other, _)| other.seniority() > child.seniority()) => {}
+                    Ok(()) if best.is_some_and(|(other, _)| other.recency() > child.recency()) => {}
                     Ok(()) => best = Some((child, index)),
                 }
             }
@@ -357,15 +357,15 @@ impl Table {
     //= IK-71
     fn may_send_on(&self, child: &Child) -> bool {
         let record = &child.installed.child;
-        let confirmed = child.heard
+        let confirmed = child.confirmed
             || record.initiator == Side::Us
             || record.replaces.is_none_or(|old| self.find(old).is_none_or(|old| !old.is_live()));
         confirmed && child.is_live()
     }
 
-    fn take(&mut self, spi_in: ChildSpi) -> Result<Box<Child>, Refused> {
-        let index = self.by_spi.remove(&spi_in.0).ok_or(Refused::Unknown)?;
-        let child = self.children[index.0 as usize].take().ok_or(Refused::Unknown)?;
+    fn take(&mut self, spi_in: ChildSpi) -> Result<Box<Child>, TableError> {
+        let index = self.by_spi.remove(&spi_in.0).ok_or(TableError::Unknown)?;
+        let child = self.children[index.0 as usize].take().ok_or(TableError::Unknown)?;
         for selector in &child.installed.child.remote_ts {
             self.routes.remove(selector, index);
         }
@@ -378,11 +378,11 @@ impl Table {
         Ok(child)
     }
 
-    fn add(&mut self, install: Install) -> Result<(), Refused> {
+    fn add(&mut self, install: Install) -> Result<(), TableError> {
         self.installs += 1;
         let mut child = Box::new(Child::new(install, self.installs)?);
-        if let Some(kept) = self.kept.remove(&child.spi_in) {
-            kept.give_to(&mut child);
+        if let Some(retained) = self.retained.remove(&child.spi_in) {
+            retained.restore_into(&mut child);
         }
         let index = self.free.pop().unwrap_or(ChildIndex(self.children.len() as u32));
         if index.0 as usize == self.children.len() {
@@ -409,9 +409,9 @@ impl Table {
         child.ike = install.ike;
         child.selectors = Selectors::new(&install.child.local_ts, &install.child.remote_ts);
         child.limits = Limits::new(&install.child.suite, install.rekey_octets);
-        // An address learned from a packet outlives a record that does not know of it yet.
+        // Keep an address learned from a packet unless the record's path has changed.
         let path = if install.path == child.installed.path { child.path } else { install.path };
-        // Somebody else may have served the child between our epochs.
+        // Another node may have served the Child SA between this node's epochs.
         if let (Some(_), Replay::After(edge)) = (&child.claim, &install.replay) {
             child.window.raise(*edge);
         }
@@ -430,7 +430,7 @@ impl Table {
     }
 }
 
-/// Adds an event if there is room; false: it has to come again.
+/// Queues an event. Returns false if the queue is full, in which case the caller must raise it again later.
 pub(super) fn raise(events: &mut Vec<Event>, event: Event) -> bool {
     let room = events.len() < EVENTS_MAX;
     if room {

@@ -1,11 +1,12 @@
-//! "Too big", said by a router about an ESP packet of ours: ICMP type 3 code 4 (RFC 1191), ICMPv6 type 2 (RFC 4443, 3.2).
+//! Parses ICMP "too big" errors about outbound ESP packets: ICMP type 3 code 4 (RFC 1191), ICMPv6 type 2 (RFC 4443,
+//! 3.2).
 //!
 //! ```text
 //!   ICMP header with the MTU | the packet that was too big: IP header, then SPI and number, or the UDP header
 //! ```
 //!
-//! Nobody proves who says so (RFC 4301, 8.2.1): it counts only for a packet that could have been ours, only downwards,
-//! and never below what every link must take.
+//! These errors are unauthenticated (RFC 4301, 8.2.1). One is honored only if it quotes a packet that this node could
+//! have sent, and it can only lower the MTU, never below the protocol minimum.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,26 +17,26 @@ use crate::types::ChildSpi;
 
 const ICMP_HEADER: usize = 8;
 
-/// The largest packet that the way to a peer takes, outer headers included, and by what the SA is found.
+/// A reported path MTU, including outer headers, with the fields that identify the SA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooBig {
     pub mtu: usize,
-    /// The addresses of the packet that was too big: ours, and the peer's.
+    /// The source and destination addresses of the quoted packet.
     pub local: IpAddr,
     pub peer: IpAddr,
-    pub about: About,
+    pub quoted: QuotedHeader,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum About {
-    /// Protocol 50, on the child that we send on with this SPI.
+pub enum QuotedHeader {
+    /// Protocol 50 with this outbound SPI.
     Esp(ChildSpi),
-    /// From our port 4500 to this port of the peer.
+    /// UDP from local port 4500 to this peer port.
     Udp(u16),
 }
 
 impl TooBig {
-    /// Reads an ICMP message of IPv4 from its ICMP header on. `None`: something else.
+    /// Parses an ICMPv4 message, starting at its ICMP header. Returns `None` for any other message.
     //= CL-38
     pub fn of_ipv4(icmp: &[u8]) -> Option<TooBig> {
         let (head, quoted) = icmp.split_at_checked(ICMP_HEADER)?;
@@ -46,10 +47,10 @@ impl TooBig {
         let (ip, rest) = quoted.split_at_checked(header.max(IPV4_HEADER))?;
         let address = |at: usize| IpAddr::V4(Ipv4Addr::new(ip[at], ip[at + 1], ip[at + 2], ip[at + 3]));
         let mtu = usize::from(u16::from_be_bytes([head[6], head[7]])).max(IPV4_MTU_MIN);
-        Some(TooBig { mtu, local: address(12), peer: address(16), about: About::of(ip[9], rest)? })
+        Some(TooBig { mtu, local: address(12), peer: address(16), quoted: QuotedHeader::of(ip[9], rest)? })
     }
 
-    /// The same of IPv6.
+    /// Like `of_ipv4`, for ICMPv6.
     //= CL-38
     pub fn of_ipv6(icmp: &[u8]) -> Option<TooBig> {
         let (head, quoted) = icmp.split_at_checked(ICMP_HEADER)?;
@@ -63,17 +64,17 @@ impl TooBig {
         };
         let mtu = u32::from_be_bytes([head[4], head[5], head[6], head[7]]) as usize;
         let (local, peer) = (address(8)?, address(24)?);
-        Some(TooBig { mtu: mtu.max(IPV6_MTU_MIN), local, peer, about: About::of(ip[6], rest)? })
+        Some(TooBig { mtu: mtu.max(IPV6_MTU_MIN), local, peer, quoted: QuotedHeader::of(ip[6], rest)? })
     }
 }
 
-impl About {
-    fn of(next: u8, quoted: &[u8]) -> Option<About> {
+impl QuotedHeader {
+    fn of(next: u8, quoted: &[u8]) -> Option<QuotedHeader> {
         let [a, b, c, d] = *quoted.first_chunk()?;
         match next {
-            protocol::ESP => Some(About::Esp(ChildSpi(u32::from_be_bytes([a, b, c, d])))),
+            protocol::ESP => Some(QuotedHeader::Esp(ChildSpi(u32::from_be_bytes([a, b, c, d])))),
             protocol::UDP if u16::from_be_bytes([a, b]) == PORT_NAT_T => {
-                Some(About::Udp(u16::from_be_bytes([c, d])))
+                Some(QuotedHeader::Udp(u16::from_be_bytes([c, d])))
             }
             _ => None,
         }
@@ -100,21 +101,21 @@ mod tests {
 
     //= test CL-38
     #[test]
-    fn what_routers_say_of_our_packets() {
+    fn too_big_errors_are_parsed() {
         let v4 = |next, payload: &[u8]| ipv4("192.0.2.1", "198.51.100.9", next, payload);
         let v6 = |next, payload: &[u8]| ipv6("2001:db8::1", "2001:db8::9", next, payload);
-        let esp = Some((1_400, About::Esp(ChildSpi(0x0701_0203))));
+        let esp = Some((1_400, QuotedHeader::Esp(ChildSpi(0x0701_0203))));
         for (message, expected) in [
             (icmp4(1_400, &v4(protocol::ESP, &ESP)), esp),
-            (icmp4(1_400, &v4(protocol::UDP, &UDP)), Some((1_400, About::Udp(0xf000)))),
-            (icmp4(0, &v4(protocol::ESP, &ESP)), Some((576, About::Esp(ChildSpi(0x0701_0203))))),
+            (icmp4(1_400, &v4(protocol::UDP, &UDP)), Some((1_400, QuotedHeader::Udp(0xf000)))),
+            (icmp4(0, &v4(protocol::ESP, &ESP)), Some((576, QuotedHeader::Esp(ChildSpi(0x0701_0203))))),
             (icmp4(1_400, &v4(protocol::UDP, &[0x11, 0x93, 1, 1, 0, 0, 0, 0])), None),
             (icmp4(1_400, &v4(protocol::TCP, &UDP)), None),
             (icmp4(1_400, &v6(protocol::ESP, &ESP)), None),
             ([&[3, 3][..], &icmp4(1_400, &v4(protocol::ESP, &ESP))[2..]].concat(), None),
         ] {
             let found = TooBig::of_ipv4(&message);
-            assert_eq!(found.map(|found| (found.mtu, found.about)), expected);
+            assert_eq!(found.map(|found| (found.mtu, found.quoted)), expected);
             assert!(
                 found.is_none_or(|it| (it.local, it.peer)
                     == ("192.0.2.1".parse().unwrap(), "198.51.100.9".parse().unwrap()))
@@ -122,11 +123,11 @@ mod tests {
         }
         for (message, expected) in [
             (icmp6(1_400, &v6(protocol::ESP, &ESP)), esp),
-            (icmp6(100, &v6(protocol::UDP, &UDP)), Some((1_280, About::Udp(0xf000)))),
+            (icmp6(100, &v6(protocol::UDP, &UDP)), Some((1_280, QuotedHeader::Udp(0xf000)))),
             (icmp6(1_400, &v4(protocol::ESP, &ESP)), None),
         ] {
             let found = TooBig::of_ipv6(&message);
-            assert_eq!(found.map(|found| (found.mtu, found.about)), expected);
+            assert_eq!(found.map(|found| (found.mtu, found.quoted)), expected);
         }
     }
 

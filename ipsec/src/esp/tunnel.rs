@@ -1,12 +1,12 @@
-//! What tunnel mode adds and takes off: the ESP trailer (RFC 4303, 2.4 to 2.6) and congestion marks (RFC 6040).
+//! Tunnel mode encapsulation: the ESP trailer (RFC 4303, 2.4 to 2.6) and ECN propagation (RFC 6040).
 //!
 //! ```text
 //!   SPI | sequence number | IV | inner packet | (TFC padding) | 1 2 3 .. | pad length | next header | ICV
 //!                                └──────────────────── encrypted ─────────────────────────────────┘
 //! ```
 //!
-//! TTL and hop limit are the kernel's business: it forwards inner packets between the TUN device and the inside and
-//! counts them down there, once (ES-17). The outer header comes fresh from the socket.
+//! The kernel handles TTL and hop limit: it decrements them once when forwarding inner packets between the TUN device
+//! and the internal network (ES-17). The socket builds a new outer header.
 
 use super::DropReason;
 use super::checksum;
@@ -20,13 +20,13 @@ const TRAILER_MAX: usize = 15 + ESP_TRAILER_LEN;
 
 const PADDING: [u8; TRAILER_MAX] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 0, 0];
 
-/// Where the parts of an ESP packet lie that holds `inner` octets.
+/// The layout of an ESP packet for an inner packet of a given length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Where the inner packet starts: behind header and IV.
+    /// The offset of the inner packet, after header and IV.
     pub payload: usize,
     pub pad: usize,
-    /// Header to ICV.
+    /// The length from header to ICV, inclusive.
     pub total: usize,
 }
 
@@ -44,7 +44,7 @@ impl Layout {
     }
 }
 
-/// Padding, pad length and next header, to be put behind an inner packet.
+/// The padding, pad length and next header that follow an inner packet.
 #[derive(Clone, Copy, Debug)]
 pub struct Trailer {
     octets: [u8; TRAILER_MAX],
@@ -52,7 +52,7 @@ pub struct Trailer {
 }
 
 impl Trailer {
-    /// `inner` is an IP packet; `layout` that of its length.
+    /// Builds the trailer for the IP packet `inner`. `layout` must match its length.
     //= ES-1
     //= ES-2
     pub fn new(layout: Layout, inner: &[u8]) -> Trailer {
@@ -68,25 +68,25 @@ impl Trailer {
     }
 }
 
-/// The length of the inner packet in an opened payload.
+/// Validates the trailer of a decrypted payload and returns the length of the inner packet.
 //= ES-1
 //= ES-2
 //= ES-7
 //= ES-8
 pub fn read_trailer(plain: &[u8]) -> Result<usize, DropReason> {
-    let inside = wire::esp::Inside::of(plain).ok_or(DropReason::Malformed)?;
-    let version = match inside.next_header {
+    let trailer = wire::esp::ParsedTrailer::parse(plain).ok_or(DropReason::Malformed)?;
+    let version = match trailer.next_header {
         NEXT_HEADER_IPV4 => 4,
         NEXT_HEADER_IPV6 => 6,
         NEXT_HEADER_NONE => return Err(DropReason::Dummy),
         _ => return Err(DropReason::NextHeader),
     };
-    // What is between the packet's own end and the padding is traffic flow confidentiality (RFC 4303, 2.7).
-    let inner = flow::stated_len(&plain[..inside.len]).map_err(|_| DropReason::Malformed)?;
+    // Any bytes between the inner packet and the padding are TFC padding (RFC 4303, 2.7).
+    let inner = flow::stated_len(&plain[..trailer.len]).map_err(|_| DropReason::Malformed)?;
     if plain[0] >> 4 == version { Ok(inner) } else { Err(DropReason::Malformed) }
 }
 
-/// The two bits of RFC 3168.
+/// The ECN field (RFC 3168).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ecn {
     NotEct,
@@ -114,8 +114,8 @@ impl Ecn {
         }
     }
 
-    /// What leaves the tunnel when the packet went in as `self` and its outer header arrived as `outer`
-    /// (RFC 6040, figure 4). `None`: drop.
+    /// Returns the decapsulated packet's ECN field for inner `self` and outer `outer` (RFC 6040, figure 4), or `None`
+    /// if the packet must be dropped.
     //= ES-19
     pub fn after_tunnel(self, outer: Ecn) -> Option<Ecn> {
         match (self, outer) {
@@ -128,14 +128,14 @@ impl Ecn {
     }
 }
 
-/// The outer TOS octet for an inner one: DSCP and ECN are copied (RFC 4301, 5.1.2.1; RFC 6040, 4.1, normal mode).
+/// Returns the outer TOS octet: DSCP and ECN are copied (RFC 4301, 5.1.2.1; RFC 6040, 4.1, normal mode).
 //= ES-18
 //= ES-19
 pub fn outer_tos(inner: u8) -> u8 {
     inner
 }
 
-/// Carries a congestion mark from the outer header into the inner packet; its DSCP stays.
+/// Propagates a congestion mark from the outer header to the inner packet, leaving its DSCP unchanged.
 //= ES-18
 //= ES-19
 pub fn merge_ecn(inner: &mut [u8], inner_tos: u8, outer_tos: u8) -> Result<(), DropReason> {
@@ -145,14 +145,14 @@ pub fn merge_ecn(inner: &mut [u8], inner_tos: u8, outer_tos: u8) -> Result<(), D
         return Ok(());
     }
     if inner[0] >> 4 == 6 {
-        // The traffic class lies across the first two octets.
+        // The traffic class spans the first two octets.
         inner[1] = (inner[1] & 0b1100_1111) | (after.bits() << 4);
     } else {
         let old = u16::from_be_bytes([inner[0], inner[1]]);
         inner[1] = (inner[1] & 0b1111_1100) | after.bits();
         let new = u16::from_be_bytes([inner[0], inner[1]]);
         let sum = u16::from_be_bytes([inner[10], inner[11]]);
-        inner[10..12].copy_from_slice(&checksum::changed(sum, old, new).to_be_bytes());
+        inner[10..12].copy_from_slice(&checksum::update(sum, old, new).to_be_bytes());
     }
     Ok(())
 }
@@ -202,7 +202,7 @@ mod tests {
             assert_eq!(Flow::of(&packet).unwrap().tos, dscp | 2);
             let before = packet.clone();
             merge_ecn(&mut packet, dscp | 2, 0b1111_1100).unwrap();
-            assert_eq!(packet, before, "the outer DSCP stays outside");
+            assert_eq!(packet, before, "the outer DSCP is not copied inward");
             merge_ecn(&mut packet, dscp | 2, 3).unwrap();
             assert_eq!(Flow::of(&packet).unwrap().tos, dscp | 3);
             if packet[0] >> 4 == 4 {
@@ -217,7 +217,7 @@ mod tests {
     //= test ES-7
     //= test ES-8
     #[test]
-    fn trailers_by_table() {
+    fn read_trailer_validates_padding_and_next_header() {
         let packet = udp("10.0.0.1", "10.0.0.2", (1, 2), 2); // 30 octets
         let six = udp("::1", "::2", (1, 2), 2);
         let with = |inner: &[u8], rest: &[u8]| [inner, rest].concat();
@@ -227,14 +227,14 @@ mod tests {
             (with(&six, &[1, 2, 2, 41]), Ok(50), "IPv6"),
             (with(&packet, &[1, 3, 2, 4]), Err(DropReason::Malformed), "wrong padding"),
             (with(&packet, &[9, 9, 9, 1, 1, 4]), Ok(30), "TFC padding"),
-            (with(&packet, &[3, 4]), Err(DropReason::Malformed), "the padding eats the packet"),
-            (with(&[], &[9, 4]), Err(DropReason::Malformed), "more padding than there is"),
-            (with(&packet, &[0, 41]), Err(DropReason::Malformed), "IPv4 under the number of IPv6"),
+            (with(&packet, &[3, 4]), Err(DropReason::Malformed), "padding overlaps the packet"),
+            (with(&[], &[9, 4]), Err(DropReason::Malformed), "pad length exceeds the payload"),
+            (with(&packet, &[0, 41]), Err(DropReason::Malformed), "IPv4 with Next Header IPv6"),
             (with(&six, &[0, 4]), Err(DropReason::Malformed), "and the reverse"),
             (with(&packet, &[0, 59]), Err(DropReason::Dummy), "a dummy"),
             (with(&[], &[0, 59]), Err(DropReason::Dummy), "an empty dummy"),
             (with(&packet, &[0, 17]), Err(DropReason::NextHeader), "transport mode"),
-            (with(&packet[..29], &[0, 4]), Err(DropReason::Malformed), "cut"),
+            (with(&packet[..29], &[0, 4]), Err(DropReason::Malformed), "truncated"),
             (vec![4], Err(DropReason::Malformed), "no trailer"),
             (vec![], Err(DropReason::Malformed), "nothing"),
         ] {
@@ -244,7 +244,7 @@ mod tests {
 
     //= test ES-2
     #[test]
-    fn every_length_comes_back() {
+    fn trailer_round_trips_for_every_length() {
         for protection in Protection::all() {
             for payload in 0..70 {
                 let inner = udp("10.0.0.1", "10.0.0.2", (1, 2), payload);

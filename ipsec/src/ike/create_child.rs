@@ -1,16 +1,16 @@
-//! CREATE_CHILD_SA as responder: told apart by what the SA payload names and by REKEY_SA (RFC 7296, 1.3), and the
-//! making of a child, which IKE_AUTH shares: of what the peer asks for, and of its answer where we have asked.
+//! CREATE_CHILD_SA as responder, dispatched by the SA payload's protocol and by REKEY_SA (RFC 7296, 1.3). Also Child SA
+//! negotiation in both roles, which IKE_AUTH shares.
 //!
-//! | the peer wants | we have under way | we say | id |
+//! | peer's request | local state | response | id |
 //! |---|---|---|---|
-//! | anything | Delete of the IKE SA, or it is replaced, or may still inherit | TEMPORARY_FAILURE | IK-76 |
-//! | a child, new or rekeyed | rekey of the IKE SA | TEMPORARY_FAILURE | IK-76 |
-//! | IKE rekey | a new child, or rekey or Delete of one | TEMPORARY_FAILURE | IK-76 |
-//! | IKE rekey | rekey of the IKE SA | yes, and the nonces decide | IK-75 |
-//! | rekey of a child | Delete of that child | TEMPORARY_FAILURE | IK-76 |
-//! | rekey of a child | rekey of that child | yes, and the nonces decide | IK-74 |
-//! | any of these | the same, and it wants more key exchanges by now | TEMPORARY_FAILURE | KE-8 |
-//! | rekey of a child | (unknown child) | CHILD_SA_NOT_FOUND | IK-76 |
+//! | any | IKE SA is being deleted, is replaced, or may still inherit | TEMPORARY_FAILURE | IK-76 |
+//! | new or rekeyed Child SA | rekeying the IKE SA | TEMPORARY_FAILURE | IK-76 |
+//! | IKE SA rekey | creating, rekeying or deleting a Child SA | TEMPORARY_FAILURE | IK-76 |
+//! | IKE SA rekey | rekeying the IKE SA | accepted; the nonces decide | IK-75 |
+//! | Child SA rekey | deleting that Child SA | TEMPORARY_FAILURE | IK-76 |
+//! | Child SA rekey | rekeying that Child SA | accepted; the nonces decide | IK-74 |
+//! | any of these | the same, already in its additional key exchanges | TEMPORARY_FAILURE | KE-8 |
+//! | Child SA rekey | unknown Child SA | CHILD_SA_NOT_FOUND | IK-76 |
 
 use std::net::IpAddr;
 
@@ -21,39 +21,39 @@ use crate::admission::dynamic;
 use crate::limits;
 use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Selector};
 use crate::record::{
-    AgreedSa, Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, HalfMade, IkeRecord, NewChild,
+    AgreedSa, Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, IkeRecord, NewChild, PendingSa,
     Phase, Purpose, SharedSecrets, Side,
 };
 use crate::types::{ChildSpi, EspSeq};
 use crate::wire::{GroupId, Ke, Nonce, Notify, NotifyType, Payload, Payloads, Proposal, ProtocolId, Sa, Ts};
 
-use super::exchange::Answer;
-use super::follow_up::clashes;
+use super::exchange::RequestOutcome;
+use super::follow_up::conflicts_with_outstanding;
 use super::keys::Nonces;
-use super::negotiate::{self, NoChild};
-use super::rekey_ike::awaits_decision;
+use super::negotiate::{self, ChildMismatch};
+use super::rekey_ike::awaits_collision_result;
 use super::{Context, Endpoint};
 
 const SPI_DRAWS: usize = 16;
 
-/// What a peer asks for when it asks for a child.
+/// A peer's request for a Child SA.
 pub(super) struct ChildRequest<'a> {
     pub payloads: &'a Payloads,
     pub nonces: Nonces<'a>,
-    /// What "remote" means where policy leaves it open.
+    /// The remote selectors to use if the policy has no `remote_ts`.
     pub inner_addresses: &'a [IpAddr],
-    /// In CREATE_CHILD_SA a key exchange may go along, and our nonce goes back.
+    /// True in CREATE_CHILD_SA, which may carry a key exchange and whose response includes our nonce.
     pub create_child_sa: bool,
     pub replaces: Option<&'a ChildRecord>,
 }
 
-/// A child without keys, and the payloads that tell the peer of it.
-pub(super) struct Made {
-    pub half_made: HalfMade,
+/// A negotiated Child SA without keys, and the response payloads for it.
+pub(super) struct AcceptedChild {
+    pub half_made: PendingSa,
     pub payloads: Payloads,
 }
 
-struct Agreed {
+struct ChildAgreement {
     name: String,
     suite: EspSuite,
     answer: Proposal,
@@ -68,19 +68,19 @@ impl Endpoint {
         record: &IkeRecord,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Answer {
+    ) -> RequestOutcome {
         let ours = record.outstanding.as_ref().map(|outstanding| &outstanding.purpose);
         //= IK-73
-        let settled = record.phase == Phase::Established && !awaits_decision(record, ctx);
+        let settled = record.phase == Phase::Established && !awaits_collision_result(record, ctx);
         if !settled || matches!(ours, Some(Purpose::DeleteIke)) {
-            return Answer::refuse_with(NotifyType::TEMPORARY_FAILURE);
+            return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
         }
         let (Some(offer), Some(_)) = (payloads.sa(), payloads.nonce()) else {
-            return Answer::refuse_with(NotifyType::INVALID_SYNTAX);
+            return RequestOutcome::refuse_with(NotifyType::INVALID_SYNTAX);
         };
         let wants_ike = offer.proposals.first().is_some_and(|first| first.protocol == ProtocolId::IKE);
-        if clashes(record, wants_ike) {
-            return Answer::refuse_with(NotifyType::TEMPORARY_FAILURE);
+        if conflicts_with_outstanding(record, wants_ike) {
+            return RequestOutcome::refuse_with(NotifyType::TEMPORARY_FAILURE);
         }
         if wants_ike {
             self.rekey_ike(record, payloads, ctx)
@@ -91,22 +91,29 @@ impl Endpoint {
         }
     }
 
-    fn new_child(&mut self, record: &IkeRecord, payloads: &Payloads, ctx: &mut Context<'_>) -> Answer {
+    fn new_child(
+        &mut self,
+        record: &IkeRecord,
+        payloads: &Payloads,
+        ctx: &mut Context<'_>,
+    ) -> RequestOutcome {
         match self.answer_child(record, payloads, None, ctx) {
-            Ok(Made { half_made, payloads }) => self.agreed(record, half_made, (Vec::new(), payloads), ctx),
+            Ok(AcceptedChild { half_made, payloads }) => {
+                self.accept_sa(record, half_made, (Vec::new(), payloads), ctx)
+            }
             //= IK-82
-            Err(notify) => Answer::refuse(notify),
+            Err(notify) => RequestOutcome::refuse(notify),
         }
     }
 
-    /// A child for a request in CREATE_CHILD_SA.
+    /// Negotiates the Child SA that a CREATE_CHILD_SA request asks for.
     pub(super) fn answer_child(
         &mut self,
         record: &IkeRecord,
         payloads: &Payloads,
         replaces: Option<&ChildRecord>,
         ctx: &mut Context<'_>,
-    ) -> Result<Made, Notify> {
+    ) -> Result<AcceptedChild, Notify> {
         let gateway = ctx.gateway;
         let connection =
             gateway.connection(&record.connection).ok_or(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN))?;
@@ -128,14 +135,14 @@ impl Endpoint {
         self.make_child(connection, record, &request, ctx)
     }
 
-    /// Agrees on a child and exchanges keys; the notify says why not.
+    /// Negotiates a Child SA and performs its key exchange. The error is the notify to send.
     pub(super) fn make_child(
         &self,
         connection: &Connection,
         record: &IkeRecord,
         request: &ChildRequest<'_>,
         ctx: &mut Context<'_>,
-    ) -> Result<Made, Notify> {
+    ) -> Result<AcceptedChild, Notify> {
         let invalid = || Notify::bare(NotifyType::INVALID_SYNTAX);
         let payloads = request.payloads;
         let (Some(offer), Some(ts_i), Some(ts_r)) = (payloads.sa(), payloads.ts_i(), payloads.ts_r()) else {
@@ -155,7 +162,7 @@ impl Endpoint {
         let spi_out = agreed.answer.child_spi().ok_or(Notify::bare(NotifyType::INVALID_SYNTAX))?;
         let spi_in = self.fresh_child_spi(ctx).ok_or(Notify::bare(NotifyType::NO_ADDITIONAL_SAS))?;
         let (ke, shared) = exchange.unzip();
-        let claimed = claimed(Some(connection), &agreed.name);
+        let claimed = initial_claim(Some(connection), &agreed.name);
         let child = ChildRecord {
             name: agreed.name,
             spi_in,
@@ -172,23 +179,23 @@ impl Endpoint {
             granted: EspSeq(0),
             claimed,
         };
-        // No notify of an offer comes back: not compression, not transport mode.
+        // No notify of the request is echoed, which declines IPComp and transport mode.
         //= IK-92
         //= IK-93
         let mut answer =
-            Payloads::default().with(Sa::answer(agreed.answer.with_spi(spi_in.0.to_be_bytes().to_vec())));
+            Payloads::default().with(Sa::response(agreed.answer.with_spi(spi_in.0.to_be_bytes().to_vec())));
         if request.create_child_sa {
             answer.push(Nonce(request.nonces.responder.to_vec()));
         }
         ke.into_iter().for_each(|ke| answer.push(ke));
         answer.push(Payload::TsI(Ts::new(agreed.remote_ts)));
         answer.push(Payload::TsR(Ts::new(agreed.local_ts)));
-        Ok(Made { half_made: half_made(child, request.nonces, shared), payloads: answer })
+        Ok(AcceptedChild { half_made: half_made(child, request.nonces, shared), payloads: answer })
     }
 
-    /// Asks for a child behind `first`: the payloads, and what the answer needs. Without a group the child has no key exchange
-    /// of its own; `additional` ones are for where policy does not say which.
-    pub(super) fn ask_for_child(
+    /// Appends a Child SA request to `first`. Returns the payloads and the state needed to process the response.
+    /// Without a group there is no key exchange. `additional` applies to proposals that specify no group.
+    pub(super) fn child_request(
         &self,
         first: Payloads,
         name: &str,
@@ -218,8 +225,8 @@ impl Endpoint {
     }
 }
 
-/// A child that we have asked for, as an answer has to fit it.
-pub(super) struct AskedChild<'a> {
+/// Our request for a Child SA, against which the response is checked.
+pub(super) struct RequestedChild<'a> {
     pub name: &'a str,
     pub spi_in: ChildSpi,
     pub private: Option<&'a (Group, Secret)>,
@@ -229,14 +236,14 @@ pub(super) struct AskedChild<'a> {
     pub replaces: Option<ChildSpi>,
 }
 
-impl<'a> AskedChild<'a> {
-    /// A new one, by the policy.
-    pub fn new(asked: &'a NewChild, policy: &'a Child) -> AskedChild<'a> {
-        AskedChild {
-            name: &asked.name,
-            spi_in: asked.spi_in,
-            private: asked.private.as_ref(),
-            additional: asked.additional,
+impl<'a> RequestedChild<'a> {
+    /// Describes a request for a new Child SA with the selectors of `policy`.
+    pub fn new(requested: &'a NewChild, policy: &'a Child) -> RequestedChild<'a> {
+        RequestedChild {
+            name: &requested.name,
+            spi_in: requested.spi_in,
+            private: requested.private.as_ref(),
+            additional: requested.additional,
             local_ts: &policy.local_ts,
             remote_ts: &policy.remote_ts,
             replaces: None,
@@ -244,22 +251,22 @@ impl<'a> AskedChild<'a> {
     }
 }
 
-/// The child of a good answer, without keys. `None`: the answer is not one to our offer.
+/// Returns the Child SA, without keys, that a response accepts, or `None` if the response does not match our offer.
 //= IK-39
-pub(super) fn child_of_answer(
+pub(super) fn child_from_response(
     record: &IkeRecord,
-    asked: &AskedChild<'_>,
+    requested: &RequestedChild<'_>,
     nonces: Nonces<'_>,
     payloads: &Payloads,
     ctx: &Context<'_>,
-) -> Option<HalfMade> {
+) -> Option<PendingSa> {
     let answer = payloads.sa()?;
     let connection = ctx.gateway.connection(&record.connection)?;
-    let policy = connection.children.iter().find(|policy| policy.name == asked.name)?;
-    let group = asked.private.map(|(group, _)| *group);
-    let esp = negotiate::concrete(&policy.esp.iter().collect::<Vec<_>>(), group, asked.additional);
+    let policy = connection.children.iter().find(|policy| policy.name == requested.name)?;
+    let group = requested.private.map(|(group, _)| *group);
+    let esp = negotiate::concrete(&policy.esp.iter().collect::<Vec<_>>(), group, requested.additional);
     let (suite, taken) = negotiate::esp(&esp, answer, group.is_some())?;
-    let shared = match (suite.group, asked.private) {
+    let shared = match (suite.group, requested.private) {
         (None, _) => None,
         (Some(group), Some((ours, private))) if *ours == group => {
             let ke = payloads.ke().filter(|ke| ke.group.group() == Some(group))?;
@@ -267,14 +274,14 @@ pub(super) fn child_of_answer(
         }
         (Some(_), _) => return None,
     };
-    let local_ts = negotiate::narrow(payloads.ts_i()?, asked.local_ts);
-    let remote_ts = negotiate::narrow(payloads.ts_r()?, asked.remote_ts);
+    let local_ts = negotiate::narrow(payloads.ts_i()?, requested.local_ts);
+    let remote_ts = negotiate::narrow(payloads.ts_r()?, requested.remote_ts);
     if answer.accepted().is_none() || local_ts.is_empty() || remote_ts.is_empty() {
         return None;
     }
     let child = ChildRecord {
-        name: asked.name.to_owned(),
-        spi_in: asked.spi_in,
+        name: requested.name.to_owned(),
+        spi_in: requested.spi_in,
         spi_out: taken.child_spi()?,
         suite,
         keys: ChildKeys::default(),
@@ -283,16 +290,16 @@ pub(super) fn child_of_answer(
         established_at: ctx.utc,
         phase: ChildPhase::Live,
         initiator: Side::Us,
-        replaces: asked.replaces,
+        replaces: requested.replaces,
         block: Block::NONE,
         granted: EspSeq(0),
-        claimed: claimed(Some(connection), asked.name),
+        claimed: initial_claim(Some(connection), requested.name),
     };
     Some(half_made(child, nonces, shared))
 }
 
-fn half_made(child: ChildRecord, nonces: Nonces<'_>, shared: Option<Secret>) -> HalfMade {
-    HalfMade {
+fn half_made(child: ChildRecord, nonces: Nonces<'_>, shared: Option<Secret>) -> PendingSa {
+    PendingSa {
         sa: AgreedSa::Child(Box::new(child)),
         nonce_i: nonces.initiator.to_vec(),
         nonce_r: nonces.responder.to_vec(),
@@ -308,9 +315,9 @@ fn agree_new(
     ts_r: &Ts,
     dynamic: &[Selector],
     with_group: bool,
-) -> Result<Agreed, Notify> {
+) -> Result<ChildAgreement, Notify> {
     match negotiate::child(connection, offer, ts_i, ts_r, dynamic, with_group) {
-        Ok(choice) => Ok(Agreed {
+        Ok(choice) => Ok(ChildAgreement {
             name: choice.policy.name.clone(),
             suite: choice.suite,
             answer: choice.answer,
@@ -318,12 +325,12 @@ fn agree_new(
             remote_ts: choice.remote_ts,
         }),
         //= IK-64
-        Err(NoChild::TrafficSelectors) => Err(Notify::bare(NotifyType::TS_UNACCEPTABLE)),
-        Err(NoChild::Proposal) => Err(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN)),
+        Err(ChildMismatch::TrafficSelectors) => Err(Notify::bare(NotifyType::TS_UNACCEPTABLE)),
+        Err(ChildMismatch::Proposal) => Err(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN)),
     }
 }
 
-/// A rekeyed child carries what the old one carried, also where the peer asks for more.
+/// Negotiates a rekey. The new Child SA gets at most the selectors of the old one, even if the peer requests more.
 //= IK-68
 fn agree_rekey(
     connection: &Connection,
@@ -332,7 +339,7 @@ fn agree_rekey(
     ts_i: &Ts,
     ts_r: &Ts,
     with_group: bool,
-) -> Result<Agreed, Notify> {
+) -> Result<ChildAgreement, Notify> {
     let policy = connection.children.iter().find(|policy| policy.name == old.name);
     let esp: &[EspProposal] = policy.map_or(&[], |policy| &policy.esp);
     let (suite, answer) =
@@ -342,16 +349,16 @@ fn agree_rekey(
     if local_ts.is_empty() || remote_ts.is_empty() {
         return Err(Notify::bare(NotifyType::TS_UNACCEPTABLE));
     }
-    Ok(Agreed { name: old.name.clone(), suite, answer, local_ts, remote_ts })
+    Ok(ChildAgreement { name: old.name.clone(), suite, answer, local_ts, remote_ts })
 }
 
-/// What a new child called `name` may accept, by the policy of today.
-fn claimed(connection: Option<&Connection>, name: &str) -> Option<Claimed> {
+/// Returns the initial anti-replay claim of a new Child SA, if the current policy for `name` has `strict_replay`.
+fn initial_claim(connection: Option<&Connection>, name: &str) -> Option<Claimed> {
     let policy = connection?.children.iter().find(|policy| policy.name == name)?;
     policy.strict_replay.then_some(Claimed::FIRST)
 }
 
-/// Our half of a key exchange in CREATE_CHILD_SA, and the shared secret.
+/// Responds to a key exchange in CREATE_CHILD_SA. Returns our KE payload and the shared secret.
 //= IK-70
 pub(super) fn exchange_keys(
     group: Group,

@@ -1,9 +1,9 @@
-//! Everything that the engine can tell: the only source of log lines, counters and `events` output about IKE.
+//! The engine's events: the only source of IKE log lines, counters and `events` output.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::policy::Identity;
-use crate::record::{ChildRecord, EspSuite, IkeRecord, IkeSuite, Side, Why};
+use crate::record::{ChildRecord, CloseReason, EspSuite, IkeRecord, IkeSuite, Side};
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{ExchangeType, NotifyType};
 
@@ -11,29 +11,29 @@ use crate::wire::{ExchangeType, NotifyType};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DropReason {
     Malformed,
-    /// A major version other than 2, and no answer left in this second.
+    /// A major version other than 2, with the rate limit for replies exhausted.
     Version,
     /// No IKE SA of this segment has these SPIs.
     UnknownSpi,
     /// A message ID below the window, or beyond it.
     Window,
-    /// A response that nobody waits for.
+    /// A response that matches no outstanding request.
     Unsolicited,
-    /// The integrity value is wrong.
+    /// The integrity check failed.
     Integrity,
-    /// A fragment that is there already, or that repeats a request without being its first.
+    /// A duplicate fragment, or a non-first fragment of a retransmitted request.
     Fragment,
-    /// A decision on this SA is not committed yet, and others wait for it already.
+    /// A decision on this SA is not committed yet, and its message queue is full.
     Busy,
-    /// No room for another half-open SA, or for another question to a RADIUS server.
+    /// The limit on half-open SAs or on pending RADIUS queries is reached.
     Overload,
-    /// No connection is configured for this peer address, so no answer tells that somebody is here.
+    /// No connection is configured for this peer address. No reply is sent, so as not to reveal the gateway.
     NoConnection,
-    /// The peer's public value is no point or number of the group.
+    /// The peer's public value is not a valid element of the group.
     PublicValue,
-    /// Our side failed: no random SPI left, or a key could not be used any more.
+    /// A local failure: no free SPI was found, or a key could no longer be used.
     Internal,
-    /// A request on a stale IKE SA, or a response there that answers nothing sent since the discontinuity.
+    /// A request on a stale IKE SA, or a response that matches nothing sent since the discontinuity.
     Stale,
 }
 
@@ -73,11 +73,11 @@ impl DropReason {
     }
 }
 
-/// How an exchange ended. A metric label.
+/// The outcome of an exchange. A metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ExchangeResult {
     Done,
-    /// Answered from the committed or remembered reply.
+    /// Answered with the committed or cached reply.
     Retransmitted,
     Cookie,
     InvalidKe,
@@ -107,7 +107,7 @@ impl ExchangeResult {
     }
 }
 
-/// An IKE SA, as people name it. Taken from the record, because the event may be its end.
+/// Identifies an IKE SA in events. Copied from the record, which may be deleted by then.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IkeName {
     pub spi_i: Spi,
@@ -148,8 +148,8 @@ pub enum Event {
         inner: Vec<IpAddr>,
         initiator: Side,
     },
-    /// We have begun a connection in vain, or a child of it. `notify`: what the peer has said; `again_ms`: when we try again
-    /// by ourselves.
+    /// We failed to initiate a connection or one of its Child SAs. `notify` is the peer's error, and `again_ms` the
+    /// delay until the automatic retry.
     StartFailed {
         connection: String,
         notify: Option<NotifyType>,
@@ -158,7 +158,7 @@ pub enum Event {
     },
     Down {
         ike: IkeName,
-        why: Why,
+        why: CloseReason,
     },
     Rekeyed {
         old: IkeName,
@@ -184,24 +184,24 @@ pub enum Event {
     ChildDown {
         ike: IkeName,
         child: ChildName,
-        why: Why,
+        why: CloseReason,
     },
-    /// This IKE SA has replaced a stale one, and all its stale children are replaced, too.
+    /// This IKE SA has replaced a stale one, and all its stale Child SAs are replaced, too.
     Recovered {
         ike: IkeName,
     },
-    /// A stale IKE SA, or one with stale children, is given up. The peer has to connect again.
+    /// Recovery of a stale IKE SA, or of its stale Child SAs, was abandoned. The peer has to reconnect.
     RecoveryFailed {
         ike: IkeName,
         reason: &'static str,
     },
-    /// The peer has another address, or another port at its NAT.
+    /// The peer's address or NAT port has changed.
     Moved {
         ike: IkeName,
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// An attempt was refused. `reason` is for the administrator, never for the peer; the peer was told `notify`.
+    /// An attempt was refused. The peer received `notify`; `reason` is only for the administrator.
     Refused {
         address: SocketAddr,
         peer: Option<Identity>,
@@ -215,7 +215,7 @@ pub enum Event {
         attributes: Vec<crate::radius::Attribute>,
         admitted: bool,
     },
-    /// Our request is sent again.
+    /// Our request was retransmitted.
     Retransmit {
         spi: Spi,
         tries: u32,
@@ -223,7 +223,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// The rekey of `child`, or without one of the IKE SA, has failed.
+    /// Builds the event for a failed rekey of `child`, or of the IKE SA if `child` is `None`.
     pub(super) fn rekey_failed(
         record: &IkeRecord,
         child: Option<&ChildRecord>,

@@ -1,10 +1,10 @@
-//! Messages of established IKE SAs: window, integrity, dispatch, and the reply that waits for its commit.
+//! Messages on established IKE SAs: window check, integrity check, dispatch, and replies held until commit.
 //!
 //! ```text
-//!   request   ID = expected      open ─> answer() ─> steps + payloads ─> Commit, reply sealed
-//!             ID = the one before  ─> Send the committed octets
-//!   response  ID = outstanding   open ─> conclude() ─> steps ─> Commit
-//!   any other ID                   ─> Drop(window)
+//!   request   expected ID      decrypt ─> handler ─> steps + payloads ─> Commit, reply sealed
+//!             previous ID      Send the committed reply
+//!   response  outstanding ID   decrypt ─> conclude() ─> steps ─> Commit
+//!   any other ID               Drop(window)
 //! ```
 
 use std::sync::Arc;
@@ -12,23 +12,23 @@ use std::sync::Arc;
 use crate::datagram::Datagram;
 use crate::limits;
 use crate::mutants::Mutant;
-use crate::record::{ChildRecord, IkeRecord, Outstanding, Path, Phase, Purpose, Side, Step, Why};
+use crate::record::{ChildRecord, CloseReason, IkeRecord, Outstanding, Path, Phase, Purpose, Side, Step};
 use crate::wire::{ExchangeType, Header, Message, Notify, NotifyType, ParseError, Payloads};
 
-use super::fragments::Inside;
-use super::{Context, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, Verdict, fragments, mobike};
+use super::fragments::Decrypted;
+use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, RekeyFailure, fragments, mobike};
 
-/// What a request of the peer comes to.
-pub(super) struct Answer {
+/// The result of processing a peer's request.
+pub(super) struct RequestOutcome {
     pub steps: Vec<Step>,
     pub payloads: Payloads,
     pub events: Vec<Event>,
     pub result: ExchangeResult,
 }
 
-impl Answer {
-    pub fn empty() -> Answer {
-        Answer {
+impl RequestOutcome {
+    pub fn empty() -> RequestOutcome {
+        RequestOutcome {
             steps: Vec::new(),
             payloads: Payloads::default(),
             events: Vec::new(),
@@ -36,53 +36,54 @@ impl Answer {
         }
     }
 
-    /// The request is refused; nothing but the window moves.
-    pub fn refuse(notify: Notify) -> Answer {
-        Answer {
+    /// Refuses the request. Only the window advances.
+    pub fn refuse(notify: Notify) -> RequestOutcome {
+        RequestOutcome {
             payloads: Payloads::default().with(notify),
             result: ExchangeResult::Refused,
-            ..Answer::empty()
+            ..RequestOutcome::empty()
         }
     }
 
-    pub fn refuse_with(kind: NotifyType) -> Answer {
-        Answer::refuse(Notify::bare(kind))
+    pub fn refuse_with(kind: NotifyType) -> RequestOutcome {
+        RequestOutcome::refuse(Notify::bare(kind))
     }
 
-    /// Refuses the peer's rekey of `child`, or without one of the IKE SA, and reports it unless the peer is to repeat it.
-    pub fn refuse_rekey(record: &IkeRecord, child: Option<&ChildRecord>, notify: Notify) -> Answer {
+    /// Refuses the peer's rekey of `child` (`None`: of the IKE SA), and reports it unless the peer should retry with
+    /// another group.
+    pub fn refuse_rekey(record: &IkeRecord, child: Option<&ChildRecord>, notify: Notify) -> RequestOutcome {
         let failed = notify.kind != NotifyType::INVALID_KE_PAYLOAD;
         let event =
             failed.then(|| Event::rekey_failed(record, child, RekeyFailure::RefusedByUs(notify.kind)));
-        Answer { events: event.into_iter().collect(), ..Answer::refuse(notify) }
+        RequestOutcome { events: event.into_iter().collect(), ..RequestOutcome::refuse(notify) }
     }
 }
 
-/// What the answer to a request of ours comes to.
+/// The result of processing the response to our request.
 #[derive(Default)]
 pub(super) struct Conclusion {
     pub steps: Vec<Step>,
     pub events: Vec<Event>,
-    /// The next request, in the same change.
-    pub ask: Option<Ask>,
+    /// The next request, committed in the same change.
+    pub next_request: Option<OutgoingRequest>,
     pub refused: bool,
 }
 
-/// A request of ours, before it has an ID.
-pub(super) struct Ask {
+/// A request of ours that has no message ID yet.
+pub(super) struct OutgoingRequest {
     pub exchange: ExchangeType,
     pub payloads: Payloads,
     pub purpose: Purpose,
 }
 
 impl Endpoint {
-    pub(super) fn protected(
+    pub(super) fn handle_protected(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
-        // Our SPI alone tells the SA: addresses and SPIs of theirs may be the same for many (NAT).
+    ) -> Result<Action, DropReason> {
+        // Look up the SA by our SPI alone: peers behind a NAT may share addresses and choose the same SPI.
         //= IK-100
         let Some(record) = ctx.view.record(header.receiver_spi()) else {
             return self.without_record(header, datagram, ctx);
@@ -104,30 +105,30 @@ impl Endpoint {
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let spi = header.receiver_spi();
         if self.half_open.contains(spi) {
             return self.auth(header, datagram, ctx);
         }
         if header.response {
-            return self.intermediate_answer(header, datagram, ctx);
+            return self.intermediate_response(header, datagram, ctx);
         }
         //= IK-15
-        let ended = ctx.view.farewell(spi).filter(|farewell| {
-            let asked = !farewell.octets.is_empty() && farewell.message_id == header.message_id;
-            asked && ctx.utc.since(farewell.at) < limits::FAREWELL_MS
+        let ended = ctx.view.tombstone(spi).filter(|tombstone| {
+            let asked = !tombstone.octets.is_empty() && tombstone.message_id == header.message_id;
+            asked && ctx.utc.since(tombstone.at) < limits::TOMBSTONE_MS
         });
-        if let Some(farewell) = ended {
-            return again(header, datagram, &farewell.octets);
+        if let Some(tombstone) = ended {
+            return resend_reply(header, datagram, &tombstone.octets);
         }
         //= IK-89
         if !self.may_send_stray(ctx) {
             return Err(DropReason::UnknownSpi);
         }
         let octets = Message::notification(header, Notify::bare(NotifyType::INVALID_IKE_SPI)).emit();
-        Ok(Verdict::Send {
+        Ok(Action::Send {
             datagrams: vec![datagram.reply(octets)],
-            events: vec![exchange(header, ExchangeResult::Refused)],
+            events: vec![exchange_event(header, ExchangeResult::Refused)],
         })
     }
 
@@ -140,59 +141,60 @@ impl Endpoint {
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
-        if let Some(verdict) = self.synchronise(record, header, datagram, ctx)? {
-            return Ok(verdict);
+    ) -> Result<Action, DropReason> {
+        if let Some(action) = self.synchronise(record, header, datagram, ctx)? {
+            return Ok(action);
         }
         if let Some(reply) = record.last_reply.as_ref().filter(|reply| reply.message_id == header.message_id)
         {
-            if Mutant::OtherReply.lives() {
+            if Mutant::OtherReply.is_injected() {
                 let sa = self.sas.get_mut(&record.spi).ok_or(DropReason::Busy)?;
-                let anew = Message { header: header.reply(), payloads: Payloads::default(), encrypted: None };
-                let octets = anew.seal(&mut sa.seal).map_err(|_| DropReason::Internal)?;
-                return again(header, datagram, &octets);
+                let fresh =
+                    Message { header: header.reply(), payloads: Payloads::default(), encrypted: None };
+                let octets = fresh.seal(&mut sa.seal).map_err(|_| DropReason::Internal)?;
+                return resend_reply(header, datagram, &octets);
             }
-            return again(header, datagram, &reply.octets);
+            return resend_reply(header, datagram, &reply.octets);
         }
-        // Who has answered our IKE_AUTH may ask before we have its answer.
+        // A request from the responder may overtake its IKE_AUTH response.
         if header.message_id != record.expected || record.phase == Phase::Connecting {
             return Err(DropReason::Window);
         }
         //= IK-83
         //= IK-88
-        let Some(Inside { payloads, longest, .. }) = self.open(record, header, datagram, ctx)? else {
-            return Ok(Verdict::Wait);
+        let Some(Decrypted { payloads, longest, .. }) = self.open(record, header, datagram, ctx)? else {
+            return Ok(Action::Wait);
         };
-        let answer = match payloads {
+        let outcome = match payloads {
             Ok(payloads) => match header.exchange {
                 ExchangeType::CREATE_CHILD_SA => self.create_child(record, &payloads, ctx),
                 ExchangeType::IKE_FOLLOWUP_KE => self.follow_up(record, &payloads, ctx),
                 ExchangeType::INFORMATIONAL => {
-                    let answer = self.inform(record, &payloads, ctx);
-                    mobike::inform(record, (header, datagram), &payloads, answer, ctx)
+                    let outcome = self.handle_informational(record, &payloads, ctx);
+                    mobike::handle_informational(record, (header, datagram), &payloads, outcome, ctx)
                 }
-                _ => misbehaved(record),
+                _ => protocol_violation(record),
             },
             Err(ParseError::UnsupportedCritical(kind)) => {
-                Answer::refuse(Notify::new(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD, vec![kind]))
+                RequestOutcome::refuse(Notify::new(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD, vec![kind]))
             }
-            Err(_) => misbehaved(record),
+            Err(_) => protocol_violation(record),
         };
-        let reply = Message { header: header.reply(), payloads: answer.payloads, encrypted: None };
+        let reply = Message { header: header.reply(), payloads: outcome.payloads, encrypted: None };
         let sa = self.sas.get_mut(&record.spi).ok_or(DropReason::Busy)?;
-        // Who sends fragments takes them.
+        // A peer that sends fragments also accepts them.
         let fragmentation = longest.is_some() || record.peer_supports.fragmentation;
         let octets = fragments::seal(&reply, datagram.local, fragmentation, longest, &mut sa.seal);
         let octets = octets.ok_or(DropReason::Internal)?;
         sa.busy = true;
-        let mut steps = vec![Step::Answered { message_id: header.message_id, octets: octets.clone() }];
-        let mut events = vec![exchange(header, answer.result)];
+        let mut steps = vec![Step::Responded { message_id: header.message_id, octets: octets.clone() }];
+        let mut events = vec![exchange_event(header, outcome.result)];
         if let Some(path) = new_path(record, datagram) {
             events.push(Event::Moved { ike: (&**record).into(), from: record.path.peer, to: path.peer });
             steps.push(Step::Moved(path));
         }
-        steps.extend(answer.steps);
-        events.extend(answer.events);
+        steps.extend(outcome.steps);
+        events.extend(outcome.events);
         Ok(self.commit(record, steps, datagram.replies(&octets), events, ctx))
     }
 
@@ -202,29 +204,29 @@ impl Endpoint {
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let outstanding = record.outstanding.as_ref().filter(|it| it.message_id == header.message_id);
         let outstanding = outstanding.ok_or(DropReason::Unsolicited)?;
-        let Some(Inside { payloads, .. }) = self.open(record, header, datagram, ctx)? else {
-            return Ok(Verdict::Wait);
+        let Some(Decrypted { payloads, .. }) = self.open(record, header, datagram, ctx)? else {
+            return Ok(Action::Wait);
         };
-        let payloads_unread = payloads.is_err();
+        let malformed = payloads.is_err();
         let conclusion = match payloads {
             Ok(payloads) => self.conclude(record, outstanding, &payloads, ctx),
             //= IK-88
-            Err(_) => Conclusion::misbehaved(),
+            Err(_) => Conclusion::protocol_violation(),
         };
         let result = if conclusion.refused { ExchangeResult::PeerRefused } else { ExchangeResult::Done };
-        let mut events = vec![exchange(header, result)];
-        if record.phase == Phase::Connecting && payloads_unread {
-            events.push(self.start_failed(&record.connection, ("the answer cannot be read", None), ctx));
+        let mut events = vec![exchange_event(header, result)];
+        if record.phase == Phase::Connecting && malformed {
+            events.push(self.start_failed(&record.connection, ("malformed response", None), ctx));
         }
         events.extend(conclusion.events);
         let mut steps = vec![Step::Concluded { message_id: header.message_id }];
         steps.extend(conclusion.steps);
         let mut datagrams = Vec::new();
-        if let Some(ask) = conclusion.ask {
-            let (step, request) = self.ask(record, ask).ok_or(DropReason::Internal)?;
+        if let Some(outgoing) = conclusion.next_request {
+            let (step, request) = self.seal_request(record, outgoing).ok_or(DropReason::Internal)?;
             steps.push(step);
             datagrams.extend(request);
         }
@@ -243,10 +245,10 @@ impl Endpoint {
     ) -> Conclusion {
         match &outstanding.purpose {
             Purpose::Liveness | Purpose::DeleteIke | Purpose::DeleteChildren { .. } => {
-                self.conclude_inform(record, &outstanding.purpose)
+                self.conclude_informational(record, &outstanding.purpose)
             }
             Purpose::Routability { cookie } => {
-                mobike::conclude_proof(record, outstanding.message_id, cookie, payloads)
+                mobike::conclude_routability_check(record, outstanding.message_id, cookie, payloads)
             }
             Purpose::RekeyChild(rekey) if ctx.view.is_stale_child(rekey.old_spi_in) => {
                 self.conclude_stale_child(record, rekey, payloads, ctx)
@@ -259,71 +261,76 @@ impl Endpoint {
         }
     }
 
-    /// What is in an authentic message; `None` for a fragment that needs others, and for what has to wait.
+    /// Verifies and decrypts a message. Returns `None` if more fragments are needed, or if it was queued because the SA
+    /// is busy.
     fn open(
         &mut self,
         record: &IkeRecord,
         header: &Header,
         datagram: &Datagram,
         ctx: &Context<'_>,
-    ) -> Result<Option<Inside>, DropReason> {
+    ) -> Result<Option<Decrypted>, DropReason> {
         let sa = self.sas.get_mut(&record.spi).ok_or(DropReason::Busy)?;
         if sa.busy {
-            return if sa.keep(datagram) { Ok(None) } else { Err(DropReason::Busy) };
+            return if sa.enqueue(datagram) { Ok(None) } else { Err(DropReason::Busy) };
         }
-        let inside = self.fragments.open(header, &datagram.octets, &sa.open, ctx.now)?;
-        sa.heard(record, ctx);
-        Ok(inside)
+        let decrypted = self.fragments.open(header, &datagram.octets, &sa.open, ctx.now)?;
+        sa.note_activity(record, ctx);
+        Ok(decrypted)
     }
 
-    /// Gives `ask` the next message ID and seals it. To be sent only once the step is committed (CL-7).
+    /// Assigns the next message ID to the request and seals it. It may be sent only once the step is committed (CL-7).
     //= IK-14
-    pub(super) fn ask(&mut self, record: &IkeRecord, ask: Ask) -> Option<(Step, Vec<Datagram>)> {
+    pub(super) fn seal_request(
+        &mut self,
+        record: &IkeRecord,
+        outgoing: OutgoingRequest,
+    ) -> Option<(Step, Vec<Datagram>)> {
         let sa = self.sas.get_mut(&record.spi)?;
         let (spi_i, spi_r) = record.spis();
         let header = Header {
             spi_i,
             spi_r,
-            exchange: ask.exchange,
+            exchange: outgoing.exchange,
             initiator: record.initiator == Side::Us,
             response: false,
             message_id: record.next_request,
         };
-        let message = Message { header, payloads: ask.payloads, encrypted: None };
+        let message = Message { header, payloads: outgoing.payloads, encrypted: None };
         let (path, fragmentation) = (record.ike_path(), record.peer_supports.fragmentation);
         let octets = fragments::seal(&message, path.local, fragmentation, None, &mut sa.seal)?;
-        let datagrams = Datagram::each(path.local, path.peer, &octets);
-        let outstanding = Outstanding { message_id: record.next_request, octets, purpose: ask.purpose };
-        Some((Step::Asked(Box::new(outstanding)), datagrams))
+        let datagrams = Datagram::split(path.local, path.peer, &octets);
+        let outstanding = Outstanding { message_id: record.next_request, octets, purpose: outgoing.purpose };
+        Some((Step::Requested(Box::new(outstanding)), datagrams))
     }
 }
 
-/// A request that was answered before gets the same octets (RFC 7296, 2.1).
+/// Resends the identical reply to a retransmitted request (RFC 7296, 2.1).
 //= IK-15
-pub(super) fn again(header: &Header, datagram: &Datagram, reply: &[u8]) -> Result<Verdict, DropReason> {
-    if !fragments::begins(&datagram.octets) {
+pub(super) fn resend_reply(header: &Header, datagram: &Datagram, reply: &[u8]) -> Result<Action, DropReason> {
+    if !fragments::is_first(&datagram.octets) {
         return Err(DropReason::Fragment);
     }
-    let events = vec![exchange(header, ExchangeResult::Retransmitted)];
-    Ok(Verdict::Send { datagrams: datagram.replies(reply), events })
+    let events = vec![exchange_event(header, ExchangeResult::Retransmitted)];
+    Ok(Action::Send { datagrams: datagram.replies(reply), events })
 }
 
-/// The peer broke the syntax inside an authenticated message: fatal for the SA (RFC 7296, 2.21.3).
-fn misbehaved(record: &IkeRecord) -> Answer {
-    let why = Why::Misbehaved;
-    Answer {
+/// Handles invalid syntax in an authenticated message, which is fatal for the SA (RFC 7296, 2.21.3).
+fn protocol_violation(record: &IkeRecord) -> RequestOutcome {
+    let why = CloseReason::Misbehaved;
+    RequestOutcome {
         steps: vec![Step::Remove { why }],
-        events: vec![down(record, why)],
-        ..Answer::refuse_with(NotifyType::INVALID_SYNTAX)
+        events: vec![down_event(record, why)],
+        ..RequestOutcome::refuse_with(NotifyType::INVALID_SYNTAX)
     }
 }
 
-pub(super) fn down(record: &IkeRecord, why: Why) -> Event {
+pub(super) fn down_event(record: &IkeRecord, why: CloseReason) -> Event {
     Event::Down { ike: record.into(), why }
 }
 
-/// A peer behind a NAT wrote from another address: its mapping has changed (RFC 7296, 2.23). With MOBIKE it says so where
-/// it wants to be followed, and all else may be a test of another way (RFC 4555, 3.8).
+/// Returns the new path if the NAT mapping of the peer has changed (RFC 7296, 2.23). A MOBIKE peer announces its moves
+/// explicitly, and other messages may only be testing a path (RFC 4555, 3.8).
 //= IK-99
 //= CL-34
 fn new_path(record: &IkeRecord, datagram: &Datagram) -> Option<Path> {
@@ -332,12 +339,12 @@ fn new_path(record: &IkeRecord, datagram: &Datagram) -> Option<Path> {
     (moved && follows).then_some(Path { local: datagram.local, peer: datagram.peer, ..record.path })
 }
 
-fn exchange(header: &Header, result: ExchangeResult) -> Event {
+fn exchange_event(header: &Header, result: ExchangeResult) -> Event {
     Event::Exchange { exchange: header.exchange, result }
 }
 
-/// Which of two SAs made by crossing rekeys survives: not the one whose exchange had the lowest nonce of the four
-/// (RFC 7296, 2.8.1). True when it is ours.
+/// Returns true if our SA survives a rekey collision. The SA whose exchange had the lowest of the four nonces is
+/// deleted (RFC 7296, 2.8.1).
 //= IK-74
 //= IK-75
 pub(super) fn ours_survives(our_lower: &[u8], their_lower: &[u8]) -> bool {

@@ -1,13 +1,13 @@
-//! Protected messages on their way in and out, whole or in fragments (RFC 7383).
+//! Encryption and decryption of protected messages, with fragmentation and reassembly (RFC 7383).
 //!
 //! ```text
-//!   whole     open ──────────────────────────────> Inside
-//!   fragment  asked for? ─ open ─ keep ─ all there? ─> Inside
+//!   whole     decrypt ───────────────────────────────────> Decrypted
+//!   fragment  needed? ─> decrypt ─> store ─> complete? ──> Decrypted
 //! ```
 //!
-//! What waits for its other fragments is bounded for the whole segment, in octets and in time, and dies with the owner:
-//! the peer sends all fragments again until it has its answer. A reply in fragments is committed as one: they stand one
-//! behind the other, so any node sends all of them again as they were.
+//! Reassembly state is bounded per segment, in bytes and in time. It is lost with the owner, which is safe because the
+//! peer retransmits all fragments until it gets a response. The fragments of a reply are committed concatenated, so any
+//! node can retransmit them unchanged.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,47 +17,47 @@ use crypto::cipher::{OpenKey, SealKey};
 use crate::limits;
 use crate::spec::{NON_ESP_MARKER, PORT_NAT_T, UDP_HEADER_LEN};
 use crate::types::{MessageId, Millis, Spi};
-use crate::wire::{Gathering, Header, Message, OpenError, ParseError, PayloadType, Payloads, in_clear};
+use crate::wire::{Header, Message, OpenError, ParseError, PayloadType, Payloads, Reassembly, in_clear};
 
 use super::DropReason;
 
 const IPV4_HEADER_LEN: usize = 20;
 const IPV6_HEADER_LEN: usize = 40;
 
-/// What an authentic message holds.
-pub(super) struct Inside {
-    /// The error is one that the peer may be told.
+/// The content of an authenticated message.
+pub(super) struct Decrypted {
+    /// A parse error here may be reported to the peer.
     pub payloads: Result<Payloads, ParseError>,
-    /// The length of the longest fragment, where it came in some.
+    /// The length of the longest fragment, if the message was fragmented.
     pub longest: Option<usize>,
-    /// What was read: the type of the first payload, and all of them.
+    /// The type of the first payload, and the plaintext of all payloads.
     chain: (PayloadType, Vec<u8>),
 }
 
-impl Inside {
-    fn new(chain: (PayloadType, Vec<u8>), longest: Option<usize>) -> Inside {
-        Inside { payloads: Payloads::parse(chain.0, &chain.1), longest, chain }
+impl Decrypted {
+    fn new(chain: (PayloadType, Vec<u8>), longest: Option<usize>) -> Decrypted {
+        Decrypted { payloads: Payloads::parse(chain.0, &chain.1), longest, chain }
     }
 
-    /// The whole message as AUTH covers it. `octets`: what came last of it.
+    /// Returns the whole message in the form that AUTH covers. `octets` is the datagram that completed it.
     pub fn in_clear(&self, octets: &[u8]) -> Vec<u8> {
         in_clear(octets, self.chain.0, &self.chain.1)
     }
 }
 
-/// Messages of which some fragments are there: by our SPI, one request and one response of each IKE SA.
+/// Partly received messages, by our SPI and the response flag: one request and one response per IKE SA.
 #[derive(Default)]
 pub(super) struct Fragments(BTreeMap<(Spi, bool), Partial>);
 
 struct Partial {
     message_id: MessageId,
-    began: Millis,
+    started: Millis,
     longest: usize,
-    gathering: Gathering,
+    reassembly: Reassembly,
 }
 
 impl Fragments {
-    /// Opens a message. `None`: it is a fragment, and others are awaited.
+    /// Verifies and decrypts a message. Returns `None` if more fragments are needed.
     //= IK-96
     //= IK-108
     pub fn open(
@@ -66,100 +66,100 @@ impl Fragments {
         octets: &[u8],
         key: &OpenKey,
         now: Millis,
-    ) -> Result<Option<Inside>, DropReason> {
+    ) -> Result<Option<Decrypted>, DropReason> {
         let message = Message::parse(octets).map_err(|_| DropReason::Malformed)?;
         let encrypted = message.encrypted.ok_or(DropReason::Malformed)?;
-        let place = (header.receiver_spi(), header.response);
+        let slot = (header.receiver_spi(), header.response);
         let Some(fragment) = encrypted.fragment else {
-            let inside = match encrypted.open_octets(octets, key) {
-                Ok(chain) => Inside::new((encrypted.first, chain), None),
-                Err(OpenError::Inside(error)) => {
-                    Inside { payloads: Err(error), longest: None, chain: (encrypted.first, Vec::new()) }
+            let decrypted = match encrypted.open_octets(octets, key) {
+                Ok(chain) => Decrypted::new((encrypted.first, chain), None),
+                Err(OpenError::Inner(error)) => {
+                    Decrypted { payloads: Err(error), longest: None, chain: (encrypted.first, Vec::new()) }
                 }
                 Err(OpenError::Integrity | OpenError::Fragment) => return Err(DropReason::Integrity),
             };
             //= IK-110
-            self.0.remove(&place);
-            return Ok(Some(inside));
+            self.0.remove(&slot);
+            return Ok(Some(decrypted));
         };
-        let known = self.0.get(&place).filter(|partial| partial.message_id == header.message_id);
-        if known.is_some_and(|partial| !partial.gathering.wants(fragment)) {
+        let known = self.0.get(&slot).filter(|partial| partial.message_id == header.message_id);
+        if known.is_some_and(|partial| !partial.reassembly.accepts(fragment)) {
             return Err(DropReason::Fragment);
         }
-        let begins = known.is_none();
+        let is_new = known.is_none();
         let piece = encrypted.open_octets(octets, key).map_err(|error| match error {
             OpenError::Integrity | OpenError::Fragment => DropReason::Integrity,
-            OpenError::Inside(_) => DropReason::Malformed,
+            OpenError::Inner(_) => DropReason::Malformed,
         })?;
-        if begins {
-            self.0.remove(&place);
+        if is_new {
+            self.0.remove(&slot);
         }
-        let partial = self.0.entry(place).or_insert_with(|| Partial {
+        let partial = self.0.entry(slot).or_insert_with(|| Partial {
             message_id: header.message_id,
-            began: now,
+            started: now,
             longest: 0,
-            gathering: Gathering::new(fragment),
+            reassembly: Reassembly::new(fragment),
         });
         partial.longest = partial.longest.max(octets.len());
         let longest = Some(partial.longest);
-        match partial.gathering.take(fragment, encrypted.first, piece) {
+        match partial.reassembly.insert(fragment, encrypted.first, piece) {
             Ok(None) => {
                 self.make_room();
                 Ok(None)
             }
             Ok(Some(chain)) => {
-                self.0.remove(&place);
-                Ok(Some(Inside::new(chain, longest)))
+                self.0.remove(&slot);
+                Ok(Some(Decrypted::new(chain, longest)))
             }
             Err(_) => {
-                self.0.remove(&place);
+                self.0.remove(&slot);
                 Err(DropReason::Malformed)
             }
         }
     }
 
-    /// The oldest give way to the newest: who is honest sends all fragments at once.
+    /// Evicts the oldest partial messages while over the limit. A legitimate peer sends all fragments at once.
     fn make_room(&mut self) {
-        while self.octets() > limits::GATHERED_PER_SEGMENT {
-            let oldest = self.0.iter().min_by_key(|(_, partial)| partial.began).map(|(&place, _)| place);
-            oldest.and_then(|place| self.0.remove(&place));
+        while self.bytes() > limits::REASSEMBLY_PER_SEGMENT {
+            let oldest = self.0.iter().min_by_key(|(_, partial)| partial.started).map(|(&slot, _)| slot);
+            oldest.and_then(|slot| self.0.remove(&slot));
         }
     }
 
-    pub fn octets(&self) -> usize {
-        self.0.values().map(|partial| partial.gathering.cost()).sum()
+    pub fn bytes(&self) -> usize {
+        self.0.values().map(|partial| partial.reassembly.cost()).sum()
     }
 
     pub fn expire(&mut self, now: Millis) {
-        self.0.retain(|_, partial| now.since(partial.began) < limits::HALF_OPEN_MS);
+        self.0.retain(|_, partial| now.since(partial.started) < limits::HALF_OPEN_MS);
     }
 
     pub fn next_expiry(&self) -> Option<Millis> {
-        self.0.values().map(|partial| partial.began.after(limits::HALF_OPEN_MS)).min()
+        self.0.values().map(|partial| partial.started.after(limits::HALF_OPEN_MS)).min()
     }
 }
 
-/// True for a whole message and for the first fragment of one: of a request that comes again, only that is answered again
-/// (RFC 7383, 2.6.1), else every fragment would bring all of the reply.
+/// Returns true for an unfragmented message or a first fragment. Only these trigger the retransmission of a reply (RFC
+/// 7383, 2.6.1); otherwise every fragment would trigger the whole reply.
 //= IK-15
-pub(super) fn begins(octets: &[u8]) -> bool {
+pub(super) fn is_first(octets: &[u8]) -> bool {
     let fragment = Message::parse(octets).ok().and_then(|message| message.encrypted?.fragment);
     fragment.is_none_or(|fragment| fragment.number == 1)
 }
 
-/// Seals a message of ours, in fragments where it is long and the peer takes them. `longest`: of the peer's own fragments;
-/// what is longer may not come through.
+/// Seals a message, fragmenting it if it is long and the peer supports that. `longest` is the peer's longest fragment;
+/// anything longer may not get through.
 //= IK-106
 //= IK-109
 //= EX-1
 pub(super) fn seal(
     message: &Message,
     local: SocketAddr,
-    takes_fragments: bool,
+    fragmentation: bool,
     longest: Option<usize>,
     key: &mut SealKey,
 ) -> Option<Vec<u8>> {
-    if !takes_fragments {
+    if !fragmentation {
         return message.seal(key).ok();
     }
     let headers = headers_len(local);
@@ -167,7 +167,7 @@ pub(super) fn seal(
     message.seal_within(len_max.max(limits::FRAGMENT_PACKET_LEN_MIN - headers), key).ok()
 }
 
-/// Octets of a packet before its IKE header.
+/// Returns the length of the headers that precede the IKE header in a packet.
 fn headers_len(local: SocketAddr) -> usize {
     let ip = match local.ip().to_canonical() {
         IpAddr::V4(_) => IPV4_HEADER_LEN,

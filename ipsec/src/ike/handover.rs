@@ -1,12 +1,12 @@
-//! What an engine has that the log has not, for its successor on another node: half-open IKE SAs.
+//! Transfer of half-open IKE SAs, which are not in the log, to the next owner of the segment.
 //!
 //! ```text
-//!   planned move   export ─────────────────────> import      all of it
-//!   any time       take_fresh ─> the standby ─> import       half-open IKE SAs as they come to be and go on, best effort
+//!   planned move   export ────────────────────> import   all half-open SAs
+//!   at any time    export_changed ─> standby ─> import   new and changed half-open SAs, best effort
 //! ```
 //!
-//! The successor seals under its own epoch, so its IVs are others than ours even under the same keys. Nothing here is
-//! ever written to the log (I11). The octets hold keys: they travel over the links between nodes only, in memory.
+//! The next owner seals under its own epoch, so its IVs differ from ours even under the same keys. The data is never
+//! written to the log (I11). It contains keys, so it stays in memory and travels only over the links between nodes.
 
 use crypto::Secret;
 use crypto::hash::sha256;
@@ -20,31 +20,35 @@ use crate::record::{DecodeError, IkeSuite, Path, Side};
 use crate::types::{MessageId, Millis, Spi};
 use crate::{limits, wire};
 
-use super::eap::radius::{Admitted, Course};
-use super::eap::tls::Talk;
+use super::eap::radius::{Authorization, RadiusState};
+use super::eap::tls::TlsSession;
 use super::eap::{Eap, Stage, User};
 use super::keys::IntAuth;
 use super::responder::half_open::{Announced, HalfOpen, Progress};
 use super::{Context, Endpoint, sa};
 
 impl Endpoint {
-    /// Everything that a successor can go on with. Without what waits for a commit: that is the log's by now.
+    /// Exports all half-open SAs, except those that wait for a commit: the log carries these.
     pub fn export(&self, ctx: &Context<'_>) -> Secret {
-        let half_open = self.half_open.iter().filter(|it| !it.busy).map(|it| written(it, ctx)).collect();
+        let half_open =
+            self.half_open.iter().filter(|it| !it.busy).map(|it| encode_half_open(it, ctx)).collect();
         Secret::from(pb::Handover { half_open }.encode_to_vec())
     }
 
-    /// The half-open IKE SAs that came to be or went on since the last call; `None` when there are none.
-    pub fn take_fresh(&mut self, ctx: &Context<'_>) -> Option<Secret> {
-        let fresh = self.half_open.take_fresh();
-        let half_open: Vec<_> =
-            fresh.into_iter().filter_map(|spi| self.half_open.get(spi)).map(|it| written(it, ctx)).collect();
+    /// Exports the half-open SAs created or changed since the last call, if any.
+    pub fn export_changed(&mut self, ctx: &Context<'_>) -> Option<Secret> {
+        let fresh = self.half_open.take_unsynced();
+        let half_open: Vec<_> = fresh
+            .into_iter()
+            .filter_map(|spi| self.half_open.get(spi))
+            .map(|it| encode_half_open(it, ctx))
+            .collect();
         let any = !half_open.is_empty();
         any.then(|| Secret::from(pb::Handover { half_open }.encode_to_vec()))
     }
 
-    /// Takes up what an engine before us exported `ago_ms` before now. What is none of ours, too old, or established by now is
-    /// passed over.
+    /// Imports what an earlier engine exported `ago_ms` ago. Skips SAs that belong to another segment, have expired, or
+    /// are already established.
     pub fn import(
         &mut self,
         handover: &Secret,
@@ -52,7 +56,7 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> Result<(), DecodeError> {
         let handover =
-            pb::Handover::decode(handover.as_bytes()).map_err(|_| DecodeError("a handover of IKE"))?;
+            pb::Handover::decode(handover.as_bytes()).map_err(|_| DecodeError("an IKE handover"))?;
         let aged = |it: pb::HalfOpen| pb::HalfOpen { age_ms: it.age_ms.saturating_add(ago_ms), ..it };
         handover.half_open.into_iter().try_for_each(|it| self.import_half_open(aged(it), ctx))
     }
@@ -65,13 +69,14 @@ impl Endpoint {
         }
         let progress = read_progress(it.expected, it.failure, it.answer, it.eap)?;
         let (keys, int_auth) = (read_ike_keys(it.keys)?, IntAuth(it.int_auth));
-        let misfit = DecodeError("keys that do not fit their suite");
-        // Told more than once, in any order. The same keys stay as they are: a second counter under them would repeat IVs.
+        let misfit = DecodeError("keys of the suite's lengths");
+        // Updates may be duplicated or reordered. Keep the sealer if the keys are unchanged: a second counter would
+        // repeat IVs.
         if let Some(known) = self.half_open.get_mut(spi) {
             if known.progress.expected < progress.expected {
                 (known.progress, known.int_auth) = (progress, int_auth);
                 if known.keys != keys {
-                    known.take_keys(keys, self.guard.epoch, ctx).ok_or(misfit)?;
+                    known.set_keys(keys, self.guard.epoch, ctx).ok_or(misfit)?;
                 }
             }
             return Ok(());
@@ -100,17 +105,17 @@ impl Endpoint {
             longest: None,
             busy: false,
             pending: None,
-            decided: None,
+            verified: None,
             progress,
         };
-        // Our own standby has to know it, too.
-        self.half_open.make(key, half_open);
+        // This also marks it for our own standby.
+        self.half_open.create(key, half_open);
         Ok(())
     }
 }
 
-fn written(it: &HalfOpen, ctx: &Context<'_>) -> pb::HalfOpen {
-    let Progress { expected, answer, over, eap } = &it.progress;
+fn encode_half_open(it: &HalfOpen, ctx: &Context<'_>) -> pb::HalfOpen {
+    let Progress { expected, last_response, failed, eap } = &it.progress;
     pb::HalfOpen {
         spi: it.spi.0,
         peer_spi: it.peer_spi.0,
@@ -122,20 +127,20 @@ fn written(it: &HalfOpen, ctx: &Context<'_>) -> pb::HalfOpen {
         nonce_i: it.nonce_i.clone(),
         nonce_r: it.nonce_r.clone(),
         age_ms: ctx.now.since(it.created),
-        failure: answer.clone().filter(|_| *over),
+        failure: last_response.clone().filter(|_| *failed),
         expected: expected.0,
-        answer: answer.clone().filter(|_| !*over),
-        eap: eap.as_ref().map(written_eap),
+        answer: last_response.clone().filter(|_| !*failed),
+        eap: eap.as_ref().map(encode_eap),
         int_auth: it.int_auth.0.clone(),
     }
 }
 
-fn written_eap(eap: &Eap) -> pb::Eap {
+fn encode_eap(eap: &Eap) -> pb::Eap {
     let (mut course, mut talk) = (None, None);
     let (stage, user) = match &eap.stage {
         Stage::Identity => (pb::IDENTITY, None),
-        Stage::Answer => (pb::ANSWER, None),
-        Stage::Passed(it) => {
+        Stage::ChallengeResponse => (pb::ANSWER, None),
+        Stage::Radius(it) => {
             course = Some(it.into());
             (pb::PASSED, None)
         }
@@ -143,13 +148,13 @@ fn written_eap(eap: &Eap) -> pb::Eap {
             talk = Some(it.into());
             (pb::TLS, it.user.as_ref())
         }
-        Stage::Judged(user) => (pb::JUDGED, user.as_ref()),
+        Stage::ResultAck(user) => (pb::JUDGED, user.as_ref()),
         Stage::Auth(user) => (pb::AUTH, Some(user)),
     };
     let mut asked = Vec::new();
-    eap.asked.emit(&mut asked);
+    eap.first_request.emit(&mut asked);
     pb::Eap {
-        first: eap.asked.first_type().0.into(),
+        first: eap.first_request.first_type().0.into(),
         asked,
         connection: eap.connection.clone(),
         stage,
@@ -161,39 +166,40 @@ fn written_eap(eap: &Eap) -> pb::Eap {
         }),
         course,
         talk,
-        alone: eap.alone,
+        alone: eap.eap_only,
     }
 }
 
-/// Who writes no number knows of no EAP: then there is one IKE_AUTH, and an answer to it only where it failed.
+/// Decodes `Progress`. Versions without EAP leave `expected` at 0: they have a single IKE_AUTH, and store only a
+/// failure response.
 fn read_progress(
     expected: u32,
     failure: Option<Vec<u8>>,
     answer: Option<Vec<u8>>,
     eap: Option<pb::Eap>,
 ) -> Result<Progress, DecodeError> {
-    let over = failure.is_some();
+    let failed = failure.is_some();
     let expected = match expected {
-        0 => MessageId(Progress::FIRST.0 + u32::from(over)),
+        0 => MessageId(Progress::FIRST.0 + u32::from(failed)),
         expected => MessageId(expected),
     };
-    Ok(Progress { expected, answer: failure.or(answer), over, eap: eap.map(read_eap).transpose()? })
+    Ok(Progress { expected, last_response: failure.or(answer), failed, eap: eap.map(read_eap).transpose()? })
 }
 
 fn read_eap(it: pb::Eap) -> Result<Eap, DecodeError> {
     let first = u8::try_from(it.first).map_err(|_| DecodeError("a payload type"))?;
-    let asked = wire::Payloads::parse(wire::PayloadType(first), &it.asked);
+    let first_request = wire::Payloads::parse(wire::PayloadType(first), &it.asked);
     let stage = match (it.stage, it.user.map(read_user).transpose()?) {
         (pb::IDENTITY, _) => Stage::Identity,
-        (pb::ANSWER, _) => Stage::Answer,
-        (pb::PASSED, _) => Stage::Passed(need(it.course, "how far a RADIUS server is")?.try_into()?),
-        (pb::TLS, user) => Stage::Tls(Talk { user, ..need(it.talk, "how far TLS is")?.into() }),
-        (pb::JUDGED, user) => Stage::Judged(user),
+        (pb::ANSWER, _) => Stage::ChallengeResponse,
+        (pb::PASSED, _) => Stage::Radius(need(it.course, "the RADIUS state")?.try_into()?),
+        (pb::TLS, user) => Stage::Tls(TlsSession { user, ..need(it.talk, "the EAP-TLS state")?.into() }),
+        (pb::JUDGED, user) => Stage::ResultAck(user),
         (pb::AUTH, Some(user)) => Stage::Auth(user),
-        _ => return Err(DecodeError("a stage of EAP")),
+        _ => return Err(DecodeError("an EAP stage")),
     };
-    let asked = asked.map_err(|_| DecodeError("an IKE_AUTH"))?;
-    Ok(Eap { asked, connection: it.connection, alone: it.alone, stage })
+    let first_request = first_request.map_err(|_| DecodeError("an IKE_AUTH"))?;
+    Ok(Eap { first_request, connection: it.connection, eap_only: it.alone, stage })
 }
 
 fn read_user(it: pb::User) -> Result<User, DecodeError> {
@@ -203,8 +209,8 @@ fn read_user(it: pb::User) -> Result<User, DecodeError> {
     Ok(User { id, key: Secret::from(it.key), admitted, certified })
 }
 
-impl From<&Course> for pb::Course {
-    fn from(it: &Course) -> Self {
+impl From<&RadiusState> for pb::Course {
+    fn from(it: &RadiusState) -> Self {
         pb::Course {
             radius: it.radius.clone(),
             user: it.user.clone(),
@@ -215,11 +221,11 @@ impl From<&Course> for pb::Course {
     }
 }
 
-impl TryFrom<pb::Course> for Course {
+impl TryFrom<pb::Course> for RadiusState {
     type Error = DecodeError;
     fn try_from(it: pb::Course) -> Result<Self, DecodeError> {
         let server = it.server.map(|server| server.parse().map_err(|_| DecodeError("a RADIUS server")));
-        Ok(Course {
+        Ok(RadiusState {
             radius: it.radius,
             user: it.user,
             server: server.transpose()?,
@@ -229,53 +235,53 @@ impl TryFrom<pb::Course> for Course {
     }
 }
 
-impl From<&Talk> for pb::Talk {
-    fn from(it: &Talk) -> Self {
-        let (name, gathered, rest) = (it.name.clone(), it.gathered.clone(), it.rest.clone());
+impl From<&TlsSession> for pb::Talk {
+    fn from(it: &TlsSession) -> Self {
+        let (name, gathered, rest) = (it.name.clone(), it.received.clone(), it.unsent.clone());
         let server = it.server.as_ref().map(|server| pb::TlsServer {
             seed: secret(&server.seed),
-            heard: server.heard.clone(),
+            heard: server.flights.clone(),
             signature: server.signature.clone(),
         });
         pb::Talk { name, server, gathered, rest }
     }
 }
 
-impl From<pb::Talk> for Talk {
+impl From<pb::Talk> for TlsSession {
     fn from(it: pb::Talk) -> Self {
         let server = it.server.map(|server| Server {
             seed: Secret::from(server.seed),
-            heard: server.heard,
+            flights: server.heard,
             signature: server.signature,
         });
-        Talk { name: it.name, server, gathered: it.gathered, rest: it.rest, user: None }
+        TlsSession { name: it.name, server, received: it.gathered, unsent: it.rest, user: None }
     }
 }
 
-impl From<&Admitted> for pb::Admitted {
-    fn from(it: &Admitted) -> Self {
+impl From<&Authorization> for pb::Admitted {
+    fn from(it: &Authorization) -> Self {
         pb::Admitted {
             radius: it.radius.clone(),
             user: it.user.clone(),
             addresses: it.granted.addresses.iter().map(ToString::to_string).collect(),
             class: it.granted.class.clone(),
-            lasts_s: it.granted.lasts_s,
+            lasts_s: it.granted.session_timeout_s,
             interim_s: it.granted.interim_s,
         }
     }
 }
 
-impl TryFrom<pb::Admitted> for Admitted {
+impl TryFrom<pb::Admitted> for Authorization {
     type Error = DecodeError;
     fn try_from(it: pb::Admitted) -> Result<Self, DecodeError> {
         let addresses: Result<_, _> = it.addresses.iter().map(|address| address.parse()).collect();
         let granted = Granted {
             addresses: addresses.map_err(|_| DecodeError("an inner address"))?,
             class: it.class,
-            lasts_s: it.lasts_s,
+            session_timeout_s: it.lasts_s,
             interim_s: it.interim_s,
         };
-        Ok(Admitted { radius: it.radius, user: it.user, granted })
+        Ok(Authorization { radius: it.radius, user: it.user, granted })
     }
 }
 
@@ -319,7 +325,7 @@ mod pb {
         pub nonce_r: Vec<u8>,
         #[prost(uint64, tag = "10")]
         pub age_ms: u64,
-        // Tag 11 had a meaning before.
+        // Tag 11 is reserved.
         #[prost(bytes = "vec", optional, tag = "12")]
         pub failure: Option<Vec<u8>>,
         #[prost(uint32, tag = "13")]
@@ -365,7 +371,7 @@ mod pb {
         pub certified: Option<crate::record::codec::pb::Certified>,
     }
 
-    /// With a RADIUS server.
+    /// The state of a conversation with a RADIUS server.
     #[derive(Clone, PartialEq, prost::Message)]
     pub struct Course {
         #[prost(string, tag = "1")]
@@ -380,7 +386,7 @@ mod pb {
         pub identifier: u32,
     }
 
-    /// In EAP-TLS.
+    /// The state of an EAP-TLS handshake.
     #[derive(Clone, PartialEq, prost::Message)]
     pub struct Talk {
         #[prost(bytes = "vec", tag = "1")]
@@ -403,7 +409,7 @@ mod pb {
         pub signature: Option<Vec<u8>>,
     }
 
-    /// By a RADIUS server.
+    /// The authorization from a RADIUS server.
     #[derive(Clone, PartialEq, prost::Message)]
     pub struct Admitted {
         #[prost(string, tag = "1")]
@@ -456,18 +462,23 @@ mod tests {
         let asked = wire::Payloads::default().with(wire::Payload::IdI(wire::Id::new(&id)));
         let stages = [
             Stage::Identity,
-            Stage::Answer,
-            Stage::Judged(None),
-            Stage::Judged(Some(user())),
+            Stage::ChallengeResponse,
+            Stage::ResultAck(None),
+            Stage::ResultAck(Some(user())),
             Stage::Auth(user()),
         ];
         let written = |stage: &Stage| {
-            let alone = matches!(stage, Stage::Tls(_));
-            let eap = Eap { asked: asked.clone(), connection: "staff".into(), alone, stage: stage.clone() };
+            let eap_only = matches!(stage, Stage::Tls(_));
+            let eap = Eap {
+                first_request: asked.clone(),
+                connection: "staff".into(),
+                eap_only,
+                stage: stage.clone(),
+            };
             let (expected, answer) = (3, Some(vec![6; 30]));
-            pb::HalfOpen { expected, answer, eap: Some(written_eap(&eap)), ..pb::HalfOpen::default() }
+            pb::HalfOpen { expected, answer, eap: Some(encode_eap(&eap)), ..pb::HalfOpen::default() }
         };
-        let course = Course {
+        let course = RadiusState {
             radius: "corp".into(),
             user: b"Anna".to_vec(),
             server: Some("10.10.0.5:1812".parse().unwrap()),
@@ -477,18 +488,18 @@ mod tests {
         let granted = Granted {
             addresses: vec!["10.99.0.7".parse().unwrap(), "2001:db8::7".parse().unwrap()],
             class: vec![vec![1, 2]],
-            lasts_s: Some(3_600),
+            session_timeout_s: Some(3_600),
             interim_s: Some(60),
         };
-        let admitted = Admitted { radius: "corp".into(), user: b"Anna".to_vec(), granted };
-        let by_radius = [Stage::Passed(course), Stage::Auth(User { admitted: Some(admitted), ..user() })];
-        let heard = vec![vec![1; 200], vec![2; 300]];
-        let server = Some(Server { seed: Secret::from([3; 32]), heard, signature: Some(vec![4; 64]) });
-        let (name, gathered, rest) = (b"anna".to_vec(), vec![5; 100], vec![6; 40]);
-        let talk = Talk { name: name.clone(), server, gathered, rest, user: None };
+        let admitted = Authorization { radius: "corp".into(), user: b"Anna".to_vec(), granted };
+        let by_radius = [Stage::Radius(course), Stage::Auth(User { admitted: Some(admitted), ..user() })];
+        let flights = vec![vec![1; 200], vec![2; 300]];
+        let server = Some(Server { seed: Secret::from([3; 32]), flights, signature: Some(vec![4; 64]) });
+        let (name, received, unsent) = (b"anna".to_vec(), vec![5; 100], vec![6; 40]);
+        let talk = TlsSession { name: name.clone(), server, received, unsent, user: None };
         let proven = User { certified: Some(samples::certified()), ..user() };
-        let over = Talk { name, rest: vec![7; 50], user: Some(proven), ..Talk::default() };
-        let by_tls = [Stage::Tls(talk), Stage::Tls(over)];
+        let failed = TlsSession { name, unsent: vec![7; 50], user: Some(proven), ..TlsSession::default() };
+        let by_tls = [Stage::Tls(talk), Stage::Tls(failed)];
         let all = [
             ("half-open-eap.v1.bin", stages.to_vec()),
             ("half-open-radius.v1.bin", by_radius.to_vec()),
@@ -500,20 +511,23 @@ mod tests {
             let old = pb::Handover::decode(&old[..]).unwrap().half_open;
             for (it, stage) in old.into_iter().zip(stages) {
                 let progress = read_progress(it.expected, it.failure, it.answer, it.eap).unwrap();
-                assert_eq!((progress.expected, progress.over), (MessageId(3), false));
-                let alone = matches!(stage, Stage::Tls(_));
-                let eap = Eap { asked: asked.clone(), connection: "staff".into(), alone, stage };
+                assert_eq!((progress.expected, progress.failed), (MessageId(3), false));
+                let eap_only = matches!(stage, Stage::Tls(_));
+                let eap = Eap { first_request: asked.clone(), connection: "staff".into(), eap_only, stage };
                 assert_eq!(progress.eap, Some(eap));
             }
         }
     }
 
-    /// A node of the version before knows of one IKE_AUTH only.
+    /// Nodes of the previous version support only a single IKE_AUTH exchange.
     #[test]
-    fn progress_as_it_was_told_before_eap() {
+    fn progress_decodes_from_version_without_eap() {
         let first = read_progress(0, None, None, None).unwrap();
-        assert_eq!((first.expected, first.answer, first.over), (MessageId(1), None, false));
+        assert_eq!((first.expected, first.last_response, first.failed), (MessageId(1), None, false));
         let failed = read_progress(0, Some(vec![5]), None, None).unwrap();
-        assert_eq!((failed.expected, failed.answer, failed.over), (MessageId(2), Some(vec![5]), true));
+        assert_eq!(
+            (failed.expected, failed.last_response, failed.failed),
+            (MessageId(2), Some(vec![5]), true)
+        );
     }
 }

@@ -15,15 +15,15 @@ pub struct Nonces<'a> {
 }
 
 impl Nonces<'_> {
-    /// The lower of the two, octet by octet; of two where one is the beginning of the other, the one that ends
-    /// first (RFC 7296, 2.8.1). Decides which of two simultaneous rekeys survives.
+    /// Returns the lexicographically lower nonce; a prefix sorts first (RFC 7296, 2.8.1). It decides which of two
+    /// simultaneous rekeys survives.
     //= IK-74
     pub fn lower(&self) -> &[u8] {
         self.initiator.min(self.responder)
     }
 }
 
-/// The keys of a first IKE SA. `shared` is g^ir.
+/// Derives the keys of an initial IKE SA. `shared` is g^ir.
 //= IK-31
 pub fn initial(suite: IkeSuite, shared: &Secret, nonces: Nonces<'_>, spi_i: Spi, spi_r: Spi) -> IkeKeys {
     let nonce_key = [nonces.initiator, nonces.responder].concat();
@@ -31,7 +31,7 @@ pub fn initial(suite: IkeSuite, shared: &Secret, nonces: Nonces<'_>, spi_i: Spi,
     expand(suite, &skeyseed, nonces, spi_i, spi_r)
 }
 
-/// The keys of an IKE SA that replaces another one: SKEYSEED is made with the *old* PRF (RFC 7296, 2.18).
+/// Derives the keys of a rekeyed IKE SA. SKEYSEED is computed with the *old* PRF (RFC 7296, 2.18).
 //= IK-80
 //= KE-6
 pub fn rekeyed(
@@ -43,12 +43,12 @@ pub fn rekeyed(
     spi_r: Spi,
 ) -> IkeKeys {
     let (old_prf, old_sk_d) = old;
-    let SharedSecrets { first, further } = shared;
-    let parts = [first.as_bytes(), nonces.initiator, nonces.responder, further.as_bytes()];
+    let SharedSecrets { first, additional } = shared;
+    let parts = [first.as_bytes(), nonces.initiator, nonces.responder, additional.as_bytes()];
     expand(suite, &old_prf.prf(old_sk_d.as_bytes(), &parts), nonces, spi_i, spi_r)
 }
 
-/// The keys after an IKE_INTERMEDIATE with a key exchange in it; the nonces are those of IKE_SA_INIT.
+/// Derives the keys after an IKE_INTERMEDIATE key exchange. The nonces are those of IKE_SA_INIT.
 //= KE-4
 pub fn updated(
     keys: &IkeKeys,
@@ -61,7 +61,7 @@ pub fn updated(
     rekeyed((suite.prf, &keys.d), suite, &SharedSecrets::of(shared.clone()), nonces, spi_i, spi_r)
 }
 
-/// The same keys with a post-quantum pre-shared key in them: those that AUTH and all later keys are made of.
+/// Mixes a post-quantum pre-shared key into SK_d, SK_pi and SK_pr, from which AUTH and all later keys are derived.
 //= PP-2
 pub fn mixed(prf: Prf, keys: &IkeKeys, ppk: &Secret) -> IkeKeys {
     let mix = |key: &Secret| prf.prf_plus(ppk.as_bytes(), &[key.as_bytes()], key.len());
@@ -79,8 +79,9 @@ fn expand(suite: IkeSuite, skeyseed: &Secret, nonces: Nonces<'_>, spi_i: Spi, sp
     IkeKeys { d, ai, ar, ei, er, pi, pr }
 }
 
-/// The keys of a child: KEYMAT = prf+(SK_d, [g^ir new |] Ni | Nr [| further secrets]); those of the initiator's direction first,
-/// encryption before integrity (RFC 7296, 2.17). `we`: which side of the exchange that made the child we are.
+/// Derives the keys of a Child SA: KEYMAT = prf+(SK_d, [g^ir new |] Ni | Nr [| additional secrets]). The initiator's
+/// direction comes first, and encryption before integrity (RFC 7296, 2.17). `initiator` is the side that initiated the
+/// exchange.
 //= IK-80
 //= KE-6
 pub fn child(
@@ -89,26 +90,26 @@ pub fn child(
     suite: EspSuite,
     shared: &SharedSecrets,
     nonces: Nonces<'_>,
-    we: Side,
+    initiator: Side,
 ) -> ChildKeys {
     let (encr, integ) = (suite.protection.encr_key_len(), suite.protection.integ_key_len());
-    let SharedSecrets { first, further } = shared;
-    let seed = [first.as_bytes(), nonces.initiator, nonces.responder, further.as_bytes()];
+    let SharedSecrets { first, additional } = shared;
+    let seed = [first.as_bytes(), nonces.initiator, nonces.responder, additional.as_bytes()];
     let keymat = prf.prf_plus(sk_d.as_bytes(), &seed, 2 * (encr + integ));
     let mut rest = keymat.as_bytes();
     let [encr_i, integ_i, encr_r, integ_r] = [encr, integ, encr, integ].map(|len| take(&mut rest, len));
-    match we {
+    match initiator {
         Side::Us => ChildKeys { encr_out: encr_i, integ_out: integ_i, encr_in: encr_r, integ_in: integ_r },
         Side::Peer => ChildKeys { encr_in: encr_i, integ_in: integ_i, encr_out: encr_r, integ_out: integ_r },
     }
 }
 
-/// The AUTH value of a pre-shared key (RFC 7296, 2.15):
+/// Computes the AUTH value for a pre-shared key (RFC 7296, 2.15):
 /// prf(prf(secret, "Key Pad for IKEv2"), message | nonce | prf(SK_p, identity) [| IntAuth]).
 ///
-/// `message` is the first message of the side that authenticates (with cookies or another group: its last
-/// IKE_SA_INIT), `nonce` the other side's, `sk_p` and `id_body` (the ID payload without its generic header) its own;
-/// `int_auth` is the same for both sides.
+/// `message` is the last IKE_SA_INIT message of the authenticating side, and `nonce` is the other side's nonce. `sk_p`
+/// and `id_body` (the ID payload without its generic header) belong to the authenticating side. `int_auth` is the same
+/// for both sides.
 //= IK-42
 //= IK-43
 pub fn auth_psk(
@@ -124,7 +125,8 @@ pub fn auth_psk(
     prf.prf(padded.as_bytes(), &[&signed_octets(prf, message, nonce, sk_p, id_body, int_auth)])
 }
 
-/// What a side signs in AUTH, with the same arguments: message | nonce | prf(SK_p, identity) [| IntAuth].
+/// Returns the octets that AUTH signs, with the arguments of `auth_psk`: message | nonce | prf(SK_p, identity) [|
+/// IntAuth].
 //= IK-42
 //= KE-5
 pub fn signed_octets(
@@ -138,16 +140,23 @@ pub fn signed_octets(
     [message, nonce, prf.prf(sk_p.as_bytes(), &[id_body]).as_bytes(), &int_auth.0].concat()
 }
 
-/// What AUTH covers of the exchanges between IKE_SA_INIT and IKE_AUTH (RFC 9242, 3.3.2):
-/// IntAuth_i | IntAuth_r | the message ID of the first IKE_AUTH; nothing where there were none.
+/// The contribution of IKE_INTERMEDIATE exchanges to AUTH (RFC 9242, 3.3.2): IntAuth_i | IntAuth_r | the message ID of
+/// the first IKE_AUTH. Empty if there were none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IntAuth(pub Vec<u8>);
 
 impl IntAuth {
-    /// One more exchange: its two messages in clear, its message ID, and the keys that it was sent under.
+    /// Adds one exchange, given its two plaintext messages, its message ID, and the keys that protected it.
     //= KE-5
     #[must_use]
-    pub fn and(&self, prf: Prf, keys: &IkeKeys, id: MessageId, request: &[u8], response: &[u8]) -> IntAuth {
+    pub fn with_exchange(
+        &self,
+        prf: Prf,
+        keys: &IkeKeys,
+        id: MessageId,
+        request: &[u8],
+        response: &[u8],
+    ) -> IntAuth {
         let before = |at: usize| self.0.get(at * prf.output_len()..(at + 1) * prf.output_len());
         let of_side = |at, sk_p: &Secret, message| {
             prf.prf(sk_p.as_bytes(), &[before(at).unwrap_or_default(), message]).as_bytes().to_vec()
@@ -157,7 +166,7 @@ impl IntAuth {
     }
 }
 
-/// The keys that protect what each side sends: (encryption, integrity).
+/// The (encryption, integrity) keys of each direction.
 impl IkeKeys {
     pub fn sent_by_initiator(&self) -> (&Secret, &Secret) {
         (&self.ei, &self.ai)

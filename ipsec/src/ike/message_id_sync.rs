@@ -1,14 +1,14 @@
-//! The peer is a cluster itself, and its node that took over has lost count of the messages: it tells where to go on, and we
-//! follow (RFC 6311). A cluster of ours need not ask for that: its counts are committed.
+//! Message ID synchronization, as responder (RFC 6311). A peer that is itself a cluster requests it when it has lost
+//! its message IDs in a failover. pontoon never requests it, because its message IDs are committed.
 //!
 //! ```text
 //!   INFORMATIONAL, message ID 0
-//!   N(next request M1, expected P1) [N(delta)] ──> is M1 above all that ever came? ─> Commit: both counts, numbers of ESP
+//!   N(next request M1, expected P1) [N(delta)] ──> M1 above all earlier IDs? ─> Commit: both IDs, ESP sequence numbers
 //!                                              <── N(next request P2, expected M1)
 //! ```
 //!
-//! It stands outside the window, and no answer to it is kept: who misses the answer asks again with a higher M1. So whoever
-//! repeats a recorded one is too low.
+//! The exchange is outside the window, and its response is not stored: a peer that misses the response retries with a
+//! higher M1. A replayed request is therefore rejected as too low.
 
 use std::sync::Arc;
 
@@ -20,37 +20,37 @@ use crate::types::MessageId;
 use crate::wire::sync::replay_delta;
 use crate::wire::{ExchangeType, Header, Message, MessageIdSync, Notify, NotifyType, Payload, Payloads};
 
-use super::informational::crossed_heir;
-use super::rekey_ike::{heir_spis, rekeyed};
-use super::{Context, DropReason, Endpoint, Event, ExchangeResult, Order, Verdict};
+use super::informational::colliding_ike_sa;
+use super::rekey_ike::{new_sa_spis, rekeyed_event};
+use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, SaCommand};
 
-/// Message IDs that a peer may set. Nobody sends so many messages on one IKE SA, and behind them some must be left.
+/// The highest message ID that a peer may set. No IKE SA reaches it in normal use, and IDs must remain above it.
 const LAST_SETTABLE: MessageId = MessageId(u32::MAX / 2);
 
-/// What both sides say in IKE_AUTH when they know of all this.
+/// The IKE_AUTH notifies that announce support.
 const SUPPORTED: [NotifyType; 2] =
     [NotifyType::IKEV2_MESSAGE_ID_SYNC_SUPPORTED, NotifyType::IPSEC_REPLAY_COUNTER_SYNC_SUPPORTED];
 
-/// For an IKE_AUTH of ours.
+/// Returns the notifies for our IKE_AUTH request.
 pub(super) fn offer() -> impl Iterator<Item = Notify> {
     SUPPORTED.into_iter().map(Notify::bare)
 }
 
-/// For the answer to a peer that has said so.
+/// Returns the notifies for our IKE_AUTH response: those that the peer sent.
 pub(super) fn announcements(peer: &Payloads) -> impl Iterator<Item = Notify> + '_ {
     SUPPORTED.into_iter().filter(|kind| peer.has_notify(*kind)).map(Notify::bare)
 }
 
-/// Where the peer wants to go on.
-struct Wish {
+/// The peer's synchronization request.
+struct SyncRequest {
     counts: MessageIdSync,
-    /// How many numbers of ESP it may have missed.
+    /// The number of ESP sequence numbers to skip.
     skip: u64,
 }
 
-impl Wish {
-    /// `None`: a message with anything else in it, or not the peer's.
-    fn read(octets: &[u8], key: &OpenKey) -> Option<Wish> {
+impl SyncRequest {
+    /// Returns `None` if the message is not authentic or contains any other payload.
+    fn read(octets: &[u8], key: &OpenKey) -> Option<SyncRequest> {
         let payloads = Message::parse(octets).ok()?.encrypted?.open(octets, key).ok()?;
         let (mut counts, mut skip) = (None, 0);
         for payload in payloads.iter() {
@@ -60,12 +60,12 @@ impl Wish {
                 _ => skip = replay_delta(notify)?,
             }
         }
-        Some(Wish { counts: counts?, skip })
+        Some(SyncRequest { counts: counts?, skip })
     }
 }
 
 impl Endpoint {
-    /// `None`: it is a request like others.
+    /// Handles a synchronization request. Returns `None` for any other request.
     //= EX-13
     pub(super) fn synchronise(
         &mut self,
@@ -73,56 +73,60 @@ impl Endpoint {
         header: &Header,
         datagram: &Datagram,
         ctx: &Context<'_>,
-    ) -> Result<Option<Verdict>, DropReason> {
+    ) -> Result<Option<Action>, DropReason> {
         let (exchange, first) = (header.exchange, header.message_id == MessageId(0));
         let may = record.peer_supports.message_id_sync && record.phase != Phase::Connecting;
         if !may || exchange != ExchangeType::INFORMATIONAL || !first {
             return Ok(None);
         }
         let sa = self.sas.get_mut(&record.spi).ok_or(DropReason::Busy)?;
-        let Some(Wish { counts, skip }) = Wish::read(&datagram.octets, &sa.open) else { return Ok(None) };
+        let Some(SyncRequest { counts, skip }) = SyncRequest::read(&datagram.octets, &sa.open) else {
+            return Ok(None);
+        };
         if sa.busy {
-            return if sa.keep(datagram) { Ok(Some(Verdict::Wait)) } else { Err(DropReason::Busy) };
+            return if sa.enqueue(datagram) { Ok(Some(Action::Wait)) } else { Err(DropReason::Busy) };
         }
-        sa.heard(record, ctx);
+        sa.note_activity(record, ctx);
         let expected = counts.next_request;
         let next_request = counts.expected.max(record.next_request);
-        let news = expected >= record.expected && record.synchronised.is_none_or(|last| expected > last);
-        if !news || expected.max(next_request) > LAST_SETTABLE {
+        let advances = expected >= record.expected && record.synchronised.is_none_or(|last| expected > last);
+        if !advances || expected.max(next_request) > LAST_SETTABLE {
             return Err(DropReason::Window);
         }
         let answer = MessageIdSync { nonce: counts.nonce, next_request, expected };
         let reply = Message::notification(header, answer.into()).seal(&mut sa.seal);
         let reply = datagram.reply(reply.map_err(|_| DropReason::Internal)?);
         sa.busy = true;
-        asked_again(record, skip).into_iter().for_each(|order| sa.timers.wish(order));
+        commands_after_sync(record, skip).into_iter().for_each(|command| sa.timers.enqueue(command));
         let mut steps = vec![Step::Synchronised { expected, next_request, skip }];
         let mut events = vec![Event::Exchange { exchange, result: ExchangeResult::Done }];
-        // Of two rekeys that have crossed, the peer's is what is left.
+        // In a rekey collision, our request is abandoned, so the peer's new IKE SA inherits.
         if record.phase == Phase::Established
-            && let Some(heir) = crossed_heir(record)
-            && let Some(spis) = heir_spis(heir, ctx)
+            && let Some(new_spi) = colliding_ike_sa(record)
+            && let Some(spis) = new_sa_spis(new_spi, ctx)
         {
-            steps.push(Step::Inherit { by: heir });
-            events.push(rekeyed(record, spis));
+            steps.push(Step::Inherit { by: new_spi });
+            events.push(rekeyed_event(record, spis));
         }
         Ok(Some(self.commit(record, steps, vec![reply], events, ctx)))
     }
 }
 
-/// What a request that is given up was to bring about, where the record does not tell by itself that it is due; and other SAs
-/// for children that have too few numbers left to leave out so many.
-fn asked_again(record: &IkeRecord, skip: u64) -> Vec<Order> {
+/// Returns the commands that repeat the abandoned request, unless the record already implies it, and that rekey the
+/// Child SAs with too few sequence numbers left for `skip`.
+fn commands_after_sync(record: &IkeRecord, skip: u64) -> Vec<SaCommand> {
     let ike = record.spi;
-    let child = |old: Option<_>| old.map_or(Order::Complete(ike), |old| Order::RekeyChild(ike, old));
+    let child = |old: Option<_>| {
+        old.map_or(SaCommand::CreateMissingChildren(ike), |old| SaCommand::RekeyChild(ike, old))
+    };
     let lost = match record.outstanding.as_ref().map(|outstanding| &outstanding.purpose) {
         Some(Purpose::RekeyChild(rekey)) => Some(child(Some(rekey.old_spi_in))),
         Some(Purpose::NewChild(_)) => Some(child(None)),
-        Some(Purpose::FollowUp(ours)) => match &ours.half_made.sa {
+        Some(Purpose::FollowUp(ours)) => match &ours.pending.sa {
             AgreedSa::Child(made) => Some(child(made.replaces)),
-            AgreedSa::Ike { .. } => Some(Order::RekeyIke(ike)),
+            AgreedSa::Ike { .. } => Some(SaCommand::RekeyIke(ike)),
         },
-        Some(Purpose::RekeyIke(_)) => Some(Order::RekeyIke(ike)),
+        Some(Purpose::RekeyIke(_)) => Some(SaCommand::RekeyIke(ike)),
         _ => None,
     };
     let spent = record.children.iter().filter(|it| it.phase == ChildPhase::Live && !it.can_skip(skip));

@@ -1,20 +1,20 @@
-//! The IKEv2 engine of one segment: it decides, and changes nothing that is replicated.
+//! The IKEv2 engine of one segment. It returns decisions and never modifies replicated state itself.
 //!
 //! ```text
-//!   datagram ─┐                        ┌─ Drop(reason), Wait     counted; for more fragments
-//!   timeout  ─┼─> Endpoint ─> Verdict ─┼─ Send(datagrams)        replies that imply no state, or committed octets
-//!   order    ─┘    reads View          ├─ Commit(Decision)       change for the log; replies sealed until then
-//!                                      └─ Ask(Question)          a RADIUS server; `told` goes on with its answer
+//!   datagram ─┐                       ┌─ Drop(reason), Wait     counted; buffered until more fragments arrive
+//!   timeout  ─┼─> Endpoint ─> Action ─┼─ Send(datagrams)        stateless replies, or messages already committed
+//!   command  ─┘    reads View         ├─ Commit(Decision)       change for the log; replies sealed until committed
+//!                                     └─ QueryRadius(query)     the exchange resumes in `radius_response`
 //! ```
 //!
-//! An `Endpoint` belongs to one epoch of its segment and dies with it: the IV counters of IKE keys start at zero
-//! for each (key, epoch) and live in here. After `Commit` its IKE SA is busy until the caller says `committed` or
-//! `refused`; meanwhile messages for that SA wait, two at most: a peer may answer us and ask something at the same time.
+//! An `Endpoint` lives for one epoch of its segment, because it holds the IV counters of the IKE keys, which start at
+//! zero for each (key, epoch). After `Commit`, the IKE SA is busy until the caller calls `committed` or `refused`.
+//! Meanwhile up to two messages for that SA are queued: a peer may send a response and a request at the same time.
 //!
-//! One exchange a file, both roles side by side: `init`, `intermediate`, `auth` (with `eap`, `eap_tls` and
-//! `pass_through`), `create_child` (with `rekey_child`, `rekey_ike` and `follow_up`), `inform` (with `mobike`), `sync`. What is
-//! before the end of IKE_AUTH leaves half-open state here only (I11); everything later is a `Change`. Connections that we begin
-//! are in `start` and the files of its name. `recovery` replaces the SAs that are stale after a discontinuity.
+//! Each exchange has its own file. `responder` (with `eap`) and `initiator` handle the initial exchanges.
+//! `create_child` (with `rekey_child`, `rekey_ike` and `follow_up`), `informational` (with `mobike`) and
+//! `message_id_sync` implement both roles. Until IKE_AUTH completes, there is only local half-open state (I11); every
+//! later step is a `Change`. `recovery` replaces the SAs that are stale after a discontinuity.
 
 pub mod keys;
 
@@ -44,9 +44,9 @@ mod timeout;
 mod timer;
 mod unadmitted;
 
-pub use eap::radius::{NoAnswer, Question, Ticket};
+pub use eap::radius::{RadiusQuery, RadiusQueryError, Ticket};
 pub use event::{ChildName, DropReason, Event, ExchangeResult, IkeName, RekeyFailure};
-pub use initiator::Caller;
+pub use initiator::StartTrigger;
 pub use negotiate::fits_one_offer;
 pub use responder::cookie::CookieSecrets;
 
@@ -58,7 +58,7 @@ use crypto::rng::Rng;
 
 use crate::datagram::Datagram;
 use crate::policy::{Gateway, Identity, Pool};
-use crate::record::{Change, Farewell, Guard, IkeRecord, Path, Phase, Sealed, Step};
+use crate::record::{Change, Guard, IkeRecord, Path, Phase, Sealed, Step, Tombstone};
 use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
 use crate::{limits, wire};
@@ -66,54 +66,60 @@ use crate::{limits, wire};
 use fragments::Fragments;
 use initiator::Starts;
 use recovery::Recovery;
-use responder::half_open::{Decided, HalfOpenTable};
+use responder::half_open::{HalfOpenTable, VerifiedAuth};
 use sa::Sa;
 use unadmitted::Unadmitted;
 
-/// The segment that an IKE message from `peer` belongs to, by what anybody can see of it: the top byte of our own SPI, or for the
-/// first message of a stranger a hash of where it came from (DESIGN 7). `None`: not an IKE header.
+/// Returns the segment of an IKE message from its cleartext header: the top byte of our SPI or, for an initial request,
+/// a hash of its source (docs/architecture.md). Returns `None` if there is no IKE header.
 pub fn segment_of(peer: SocketAddr, message: &[u8]) -> Option<Segment> {
     let header = wire::Header::peek(message)?;
     let ours = header.receiver_spi();
     Some(if ours.is_zero() { Segment::of_initiator(peer, header.spi_i) } else { ours.segment() })
 }
 
-/// What the engine reads of the replicated state, and what the packet side knows. Reading changes nothing.
+/// Read-only access to the replicated state and to the datapath's activity times.
 pub trait View {
     fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>>;
-    /// What stays of an IKE SA that has ended.
-    fn farewell(&self, spi: Spi) -> Option<Arc<Farewell>>;
-    /// All IKE SAs of the engine's segment.
+    /// Returns the tombstone of a deleted IKE SA.
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>>;
+    /// Returns all IKE SAs of the engine's segment.
     fn records(&self) -> Vec<Arc<IkeRecord>>;
-    /// The IKE SAs of this peer identity and connection, in all segments and phases.
+    /// Returns the IKE SAs of this peer identity and connection, in all segments and phases.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
-    /// Those of this connection with whatever peer, in all segments and phases.
+    /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
-    /// By an IKE SA, or by one that has ended a short while ago: what was sent to that one must not reach another.
+    /// Returns true if a live or recently deleted IKE SA has this SPI. Late messages must not reach a different SA.
     fn ike_spi_taken(&self, spi: Spi) -> bool;
     fn child_spi_taken(&self, spi: ChildSpi) -> bool;
-    /// Whether the keys of that IKE SA predate the last discontinuity: they may have been used in a history that the log has
-    /// lost. Constant for the life of the SA and of the engine.
+    /// Returns true if the IKE SA's keys predate the last discontinuity, and so may have been used in a history that
+    /// the log has lost. Constant for the life of the SA and of the engine.
     fn is_stale_ike(&self, spi: Spi) -> bool;
-    /// The same for the child with that inbound SPI, also after a new IKE SA has inherited it.
+    /// Like `is_stale_ike`, for the Child SA with this inbound SPI, even after a new IKE SA has inherited it.
     fn is_stale_child(&self, spi: ChildSpi) -> bool;
-    /// An address of `pool` for `peer`: the one it had before where possible, else `wish` if free, else any free
-    /// one of that family.
-    fn free_address(&self, pool: &Pool, peer: &Identity, wish: Option<IpAddr>, v4: bool) -> Option<IpAddr>;
+    /// Picks an address of `pool` for `peer`: its previous one if possible, else `requested` if free, else any free one
+    /// of that family.
+    fn free_address(
+        &self,
+        pool: &Pool,
+        peer: &Identity,
+        requested: Option<IpAddr>,
+        v4: bool,
+    ) -> Option<IpAddr>;
     fn cookie_secrets(&self) -> CookieSecrets;
-    /// When a packet of this child was last received, on the caller's monotonic clock.
+    /// Returns when this Child SA last received a packet, on the caller's monotonic clock.
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis>;
-    /// False if the cluster has committed a later configuration than `revision`, or none.
+    /// Returns false if the cluster has committed a configuration later than `revision`, or none at all.
     fn is_newest(&self, _revision: u64) -> bool {
         true
     }
 }
 
-/// What the caller brings to each call.
+/// The environment that the caller passes to each call.
 pub struct Context<'a> {
-    /// Monotonic: all timers.
+    /// Monotonic time, used for all timers.
     pub now: Millis,
-    /// UTC: only written into records.
+    /// UTC time, used only in records.
     pub utc: Millis,
     pub rng: &'a mut dyn Rng,
     pub gateway: &'a Gateway,
@@ -126,22 +132,22 @@ impl std::fmt::Debug for Context<'_> {
     }
 }
 
-/// What is to be done. `Send` goes out at once; `Commit` only through the log.
+/// The engine's output. `Send` is transmitted immediately; `Commit` must first pass through the log.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum Action {
     Drop(DropReason),
-    /// It is kept: the rest of its message is awaited, or the commit of what was decided before.
+    /// The datagram is buffered until the remaining fragments arrive or an earlier decision is committed.
     Wait,
     Send {
         datagrams: Vec<Datagram>,
         events: Vec<Event>,
     },
     Commit(Decision),
-    /// For a peer that waits for a RADIUS server. `Endpoint::told` wants to hear of it, whatever comes of it.
-    Ask(Box<Question>),
+    /// A query for a RADIUS server. The caller must report every outcome to `Endpoint::radius_response`.
+    QueryRadius(Box<RadiusQuery>),
 }
 
-/// A change, and what may be told to the peer once it is committed.
+/// A change, and the replies that may be sent once it is committed.
 #[derive(Debug)]
 pub struct Decision {
     pub change: Change,
@@ -149,28 +155,28 @@ pub struct Decision {
     pub events: Vec<Event>,
 }
 
-/// What an administrator or the packet side wants of an SA.
+/// An operation on an SA, requested by an administrator or the datapath.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum SaCommand {
     Terminate(Spi),
     TerminateChild(Spi, ChildSpi),
     RekeyIke(Spi),
     RekeyChild(Spi, ChildSpi),
-    /// Whatever its connection has children for and there is none.
-    Complete(Spi),
-    /// Its session, which a RADIUS server has let in, ends then: in UTC.
-    Limit(Spi, Millis),
+    /// Creates the configured Child SAs that are missing.
+    CreateMissingChildren(Spi),
+    /// Sets the time (UTC) at which a session authorized by RADIUS ends.
+    SetSessionEnd(Spi, Millis),
 }
 
-impl Order {
-    /// The same for the IKE SA that has taken the place of the one it was given for. `None`: there is no need any more.
-    fn inherited(self, heir: Spi) -> Option<Order> {
+impl SaCommand {
+    /// Retargets the command at the IKE SA that replaced the original one. Returns `None` if the command is obsolete.
+    fn inherited(self, new_spi: Spi) -> Option<SaCommand> {
         match self {
-            Order::Terminate(_) => Some(Order::Terminate(heir)),
-            Order::TerminateChild(_, child) => Some(Order::TerminateChild(heir, child)),
-            Order::RekeyChild(_, child) => Some(Order::RekeyChild(heir, child)),
-            Order::Limit(_, until) => Some(Order::Limit(heir, until)),
-            Order::RekeyIke(_) | Order::Complete(_) => None,
+            SaCommand::Terminate(_) => Some(SaCommand::Terminate(new_spi)),
+            SaCommand::TerminateChild(_, child) => Some(SaCommand::TerminateChild(new_spi, child)),
+            SaCommand::RekeyChild(_, child) => Some(SaCommand::RekeyChild(new_spi, child)),
+            SaCommand::SetSessionEnd(_, until) => Some(SaCommand::SetSessionEnd(new_spi, until)),
+            SaCommand::RekeyIke(_) | SaCommand::CreateMissingChildren(_) => None,
         }
     }
 }
@@ -183,13 +189,13 @@ pub struct Endpoint {
     fragments: Fragments,
     unadmitted: Unadmitted,
     recovery: Recovery,
-    /// (second, replies in it): unprotected notifies are rationed.
-    strays: (u64, u32),
+    /// (second, replies sent in it): the rate limit for unprotected notifies.
+    stray_replies: (u64, u32),
 }
 
 impl Endpoint {
-    /// The engine of `guard.segment` for this epoch. Takes up the IKE SAs of the segment; their idle times start
-    /// now (CL-30).
+    /// Creates the engine of `guard.segment` for this epoch and loads the segment's IKE SAs. Their idle times start now
+    /// (CL-30).
     pub fn new(guard: Guard, ctx: &mut Context<'_>) -> Endpoint {
         let mut endpoint = Endpoint {
             guard,
@@ -199,12 +205,12 @@ impl Endpoint {
             fragments: Fragments::default(),
             unadmitted: Unadmitted::default(),
             recovery: Recovery::default(),
-            strays: (0, 0),
+            stray_replies: (0, 0),
         };
         for record in ctx.view.records() {
-            endpoint.take_up(&record, ctx);
+            endpoint.load_sa(&record, ctx);
         }
-        endpoint.starts.follow(guard.segment, ctx);
+        endpoint.starts.reconfigure(guard.segment, ctx);
         endpoint
     }
 
@@ -216,25 +222,25 @@ impl Endpoint {
         self.half_open.len()
     }
 
-    /// Octets of memory that fragments of unfinished messages take.
-    pub fn gathered(&self) -> usize {
-        self.fragments.octets()
+    /// Returns the bytes of memory held by fragments of incomplete messages.
+    pub fn fragment_bytes(&self) -> usize {
+        self.fragments.bytes()
     }
 
-    /// One datagram from a peer.
-    pub fn handle(&mut self, datagram: &Datagram, ctx: &mut Context<'_>) -> Verdict {
+    /// Processes one datagram from a peer.
+    pub fn handle(&mut self, datagram: &Datagram, ctx: &mut Context<'_>) -> Action {
         let header = match wire::Header::parse(&datagram.octets) {
             Ok((header, _)) => header,
-            Err(error) => return self.unreadable(&error, datagram, ctx),
+            Err(error) => return self.handle_invalid_header(&error, datagram, ctx),
         };
-        let verdict = match header.exchange {
+        let action = match header.exchange {
             ExchangeType::IKE_SA_INIT => self.init(&header, datagram, ctx),
-            _ => self.protected(&header, datagram, ctx),
+            _ => self.handle_protected(&header, datagram, ctx),
         };
-        verdict.unwrap_or_else(Verdict::Drop)
+        action.unwrap_or_else(Action::Drop)
     }
 
-    /// The change that was decided for `spi` is applied here.
+    /// Reports that the change decided for `spi` has been applied on this node.
     pub fn committed(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         self.refresh(spi, ctx);
         let record = ctx.view.record(spi);
@@ -247,13 +253,13 @@ impl Endpoint {
         }
     }
 
-    /// The decision for `spi` counts for nothing; its replies are dropped and the next input may try again.
+    /// Reports that the change for `spi` was rejected. Its replies are dropped, and the next input may retry.
     pub fn refused(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         self.refuse(spi, ctx);
     }
 
-    /// As `refused`; with the IKE_AUTH that it was about.
-    fn refuse(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Box<Decided>> {
+    /// Like `refused`, but returns the IKE_AUTH decision that was pending, if any.
+    fn refuse(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Box<VerifiedAuth>> {
         self.starts.refused(spi, ctx);
         if let Some(sa) = self.sas.get_mut(&spi) {
             sa.free(|_| false, ctx);
@@ -261,10 +267,10 @@ impl Endpoint {
         self.half_open.free(spi)
     }
 
-    /// The record of `spi` has changed, by a change of ours or of another segment's owner.
+    /// Reloads the record of `spi` after a change by this engine or by the owner of another segment.
     pub fn refresh(&mut self, spi: Spi, ctx: &mut Context<'_>) {
         let record = ctx.view.record(spi);
-        self.hand_on_orders(spi, record.as_deref(), ctx);
+        self.transfer_commands(spi, record.as_deref(), ctx);
         match record {
             Some(record) => match self.sas.get_mut(&spi) {
                 Some(sa) => {
@@ -272,7 +278,7 @@ impl Endpoint {
                     self.unadmitted.review(&record, ctx);
                     self.recovery.track(&record, ctx);
                 }
-                None => self.take_up(&record, ctx),
+                None => self.load_sa(&record, ctx),
             },
             None => {
                 self.sas.remove(&spi);
@@ -282,42 +288,45 @@ impl Endpoint {
         }
     }
 
-    /// What was to be done with an IKE SA that is replaced meanwhile is to be done with the one that has its children now:
-    /// whoever was to go must not stay since he has rekeyed.
-    fn hand_on_orders(&mut self, old: Spi, record: Option<&IkeRecord>, ctx: &mut Context<'_>) {
+    /// Moves the pending commands of a replaced IKE SA to the one that inherited its Child SAs, so that a peer cannot
+    /// escape termination by rekeying.
+    fn transfer_commands(&mut self, old: Spi, record: Option<&IkeRecord>, ctx: &mut Context<'_>) {
         if record.is_some_and(|record| !matches!(record.phase, Phase::Replaced { .. })) {
             return;
         }
-        let Some(sa) = self.sas.get_mut(&old).filter(|sa| sa.timers.has_orders()) else { return };
+        let Some(sa) = self.sas.get_mut(&old).filter(|sa| sa.timers.has_commands()) else { return };
         let children = &sa.timers.children;
         let has_them = |other: &Arc<IkeRecord>| {
             other.spi != old && other.children.iter().any(|child| children.contains_key(&child.spi_in))
         };
-        let heir = match record.map(|record| record.phase) {
+        let new_spi = match record.map(|record| record.phase) {
             Some(Phase::Replaced { successor }) => Some(successor),
             _ => ctx.view.records().iter().find(|other| has_them(other)).map(|other| other.spi),
         };
-        let (close, wishes) = sa.timers.take_orders();
-        let Some(heir) = heir else { return };
-        if !self.sas.contains_key(&heir) {
-            self.refresh(heir, ctx);
+        let (close, commands) = sa.timers.take_commands();
+        let Some(new_spi) = new_spi else { return };
+        if !self.sas.contains_key(&new_spi) {
+            self.refresh(new_spi, ctx);
         }
-        if let Some(sa) = self.sas.get_mut(&heir) {
+        if let Some(sa) = self.sas.get_mut(&new_spi) {
             close.into_iter().for_each(|why| sa.timers.close(why));
-            wishes.into_iter().filter_map(|wish| wish.inherited(heir)).for_each(|wish| sa.timers.wish(wish));
+            commands
+                .into_iter()
+                .filter_map(|requested| requested.inherited(new_spi))
+                .for_each(|requested| sa.timers.enqueue(requested));
             sa.wake();
         }
-        // It may be replaced, too.
-        self.hand_on_orders(heir, ctx.view.record(heir).as_deref(), ctx);
+        // The new IKE SA may already have been replaced as well.
+        self.transfer_commands(new_spi, ctx.view.record(new_spi).as_deref(), ctx);
     }
 
-    /// Something is due. Call until it returns nothing.
-    pub fn timeout(&mut self, ctx: &mut Context<'_>) -> Option<Verdict> {
+    /// Handles expired timers. Call it until it returns `None`.
+    pub fn timeout(&mut self, ctx: &mut Context<'_>) -> Option<Action> {
         self.half_open.expire(ctx.now);
         self.fragments.expire(ctx.now);
-        let verdict = self.look_after_starts(ctx).or_else(|| self.delete_unadmitted(ctx));
-        if let Some(verdict) = verdict.or_else(|| self.recover(ctx)) {
-            return Some(verdict);
+        let action = self.poll_starts(ctx).or_else(|| self.delete_unadmitted(ctx));
+        if let Some(action) = action.or_else(|| self.recover(ctx)) {
+            return Some(action);
         }
         let due: Vec<Spi> = self
             .sas
@@ -325,10 +334,10 @@ impl Endpoint {
             .filter(|(_, sa)| !sa.busy && sa.next_timeout() <= ctx.now)
             .map(|(&spi, _)| spi)
             .collect();
-        due.into_iter().find_map(|spi| self.due(spi, ctx))
+        due.into_iter().find_map(|spi| self.sa_timeout(spi, ctx))
     }
 
-    /// When `timeout` wants to be called next.
+    /// Returns when `timeout` must be called next.
     pub fn next_timeout(&self) -> Option<Millis> {
         let sas = self.sas.values().filter(|sa| !sa.busy).map(Sa::next_timeout);
         let others = [
@@ -341,48 +350,48 @@ impl Endpoint {
         sas.chain(others.into_iter().flatten()).min()
     }
 
-    /// An order. It is remembered where the SA is busy or has an unanswered request of ours, and carried out as
-    /// soon as it is free. False: there is no such SA.
-    pub fn order(&mut self, order: Order, ctx: &mut Context<'_>) -> bool {
-        let (Order::Terminate(spi)
-        | Order::TerminateChild(spi, _)
-        | Order::RekeyIke(spi)
-        | Order::RekeyChild(spi, _)
-        | Order::Complete(spi)
-        | Order::Limit(spi, _)) = order;
+    /// Queues a command, which runs as soon as the SA is not busy and has no request outstanding. Returns false if
+    /// there is no such SA.
+    pub fn command(&mut self, command: SaCommand, ctx: &mut Context<'_>) -> bool {
+        let (SaCommand::Terminate(spi)
+        | SaCommand::TerminateChild(spi, _)
+        | SaCommand::RekeyIke(spi)
+        | SaCommand::RekeyChild(spi, _)
+        | SaCommand::CreateMissingChildren(spi)
+        | SaCommand::SetSessionEnd(spi, _)) = command;
         let Some(record) = ctx.view.record(spi) else { return false };
-        // It may be committed, and its news still on the way to here.
+        // The SA may be committed although the engine has not been notified yet.
         if !self.sas.contains_key(&spi) {
-            self.take_up(&record, ctx);
+            self.load_sa(&record, ctx);
         }
         let Some(sa) = self.sas.get_mut(&spi) else { return false };
-        match order {
-            Order::TerminateChild(_, child) | Order::RekeyChild(_, child)
+        match command {
+            SaCommand::TerminateChild(_, child) | SaCommand::RekeyChild(_, child)
                 if record.child(child).is_none() =>
             {
                 false
             }
             _ => {
-                sa.timers.wish(order);
+                sa.timers.enqueue(command);
                 sa.wake();
-                self.hand_on_orders(spi, Some(&record), ctx);
+                self.transfer_commands(spi, Some(&record), ctx);
                 true
             }
         }
     }
 
-    /// A packet that advanced the replay window came from a new address (RFC 7296, 2.23; CL-33). With MOBIKE the messages
-    /// do not follow it (RFC 4555, 3.8).
+    /// Handles a packet from a new address that advanced the replay window (RFC 7296, 2.23; CL-33). With MOBIKE, IKE
+    /// messages do not follow such a move (RFC 4555, 3.8).
     //= IK-99
     //= CL-34
-    pub fn peer_moved(&mut self, spi: Spi, path: Path, ctx: &mut Context<'_>) -> Option<Verdict> {
+    pub fn peer_moved(&mut self, spi: Spi, path: Path, ctx: &mut Context<'_>) -> Option<Action> {
         let record = ctx.view.record(spi)?;
         let sa = self.sas.get_mut(&spi)?;
         if sa.stale || record.path.we_behind_nat || record.path == path {
             return None;
         }
         if sa.busy {
-            // The packet side tells it once.
+            // The datapath reports a move only once, so remember it.
             sa.moved = Some(path);
             return None;
         }
@@ -391,16 +400,16 @@ impl Endpoint {
         Some(self.commit(&record, vec![Step::Moved(path)], Vec::new(), vec![event], ctx))
     }
 
-    /// The gateway configuration changed: queues Deletes for what it no longer admits, and starts its connections.
+    /// Applies a new configuration: queues Deletes for SAs that it no longer admits, and starts its connections.
     pub fn reconfigured(&mut self, ctx: &mut Context<'_>) {
         for record in ctx.view.records() {
             self.unadmitted.review(&record, ctx);
         }
-        self.starts.follow(self.guard.segment, ctx);
+        self.starts.reconfigure(self.guard.segment, ctx);
     }
 
-    fn take_up(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) {
-        // Who has sealed with these keys before goes on with its counter, a second one would repeat IVs.
+    fn load_sa(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) {
+        // Reuse an existing sealer for these keys: a second IV counter would repeat IVs.
         let half_open = self.half_open.remove(record.spi).map(|half_open| (half_open.seal, half_open.open));
         let keys = half_open.or_else(|| self.starts.committed(record.spi));
         let sa = match keys.filter(|_| !ctx.view.is_stale_ike(record.spi)) {
@@ -417,7 +426,7 @@ impl Endpoint {
         }
     }
 
-    /// The decision on `record`: marks nothing, the caller has set `busy`.
+    /// Builds the `Commit` action for `record`. The caller must have set `busy`.
     fn commit(
         &self,
         record: &IkeRecord,
@@ -425,20 +434,20 @@ impl Endpoint {
         replies: Vec<Datagram>,
         events: Vec<Event>,
         ctx: &Context<'_>,
-    ) -> Verdict {
+    ) -> Action {
         let change =
             Change { guard: self.guard, spi: record.spi, revision: record.revision, at: ctx.utc, steps };
-        Verdict::Commit(Decision { change, replies: Sealed::new(replies), events })
+        Action::Commit(Decision { change, replies: Sealed::new(replies), events })
     }
 
-    /// True when one more unprotected notify may be sent in this second.
+    /// Counts an unprotected notify. Returns true if it is within this second's limit.
     fn may_send_stray(&mut self, ctx: &Context<'_>) -> bool {
         let second = ctx.now.0 / 1_000;
-        if self.strays.0 != second {
-            self.strays = (second, 0);
+        if self.stray_replies.0 != second {
+            self.stray_replies = (second, 0);
         }
-        self.strays.1 += 1;
-        self.strays.1 <= limits::STRAY_REPLIES_PER_SECOND
+        self.stray_replies.1 += 1;
+        self.stray_replies.1 <= limits::STRAY_REPLIES_PER_SECOND
     }
 }
 

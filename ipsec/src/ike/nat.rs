@@ -1,4 +1,4 @@
-//! NAT detection: each side hashes the addresses that it believes in, and the other compares (RFC 7296, 2.23).
+//! NAT detection: each side hashes the addresses that it sees, and the other side compares them (RFC 7296, 2.23).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,8 +18,8 @@ pub(crate) fn hash(spi_i: Spi, spi_r: Spi, address: SocketAddr) -> [u8; 20] {
     sha1(&[&spi_i.0.to_be_bytes(), &spi_r.0.to_be_bytes(), &ip, &address.port().to_be_bytes()])
 }
 
-/// (peer behind NAT, we behind NAT), by the notifies of a message that came from `peer` to `local`. A peer that
-/// sends none does no NAT traversal: false and false.
+/// Returns (peer behind NAT, we behind NAT) from the notifies of a message from `peer` to `local`. Both are false if
+/// the peer sends none, since it then does not support NAT traversal.
 pub(crate) fn detect(
     header: &Header,
     payloads: &Payloads,
@@ -28,8 +28,8 @@ pub(crate) fn detect(
 ) -> (bool, bool) {
     let differs = |kind: NotifyType, address: SocketAddr| {
         let expected = hash(header.spi_i, header.spi_r, address);
-        let mut told = payloads.notifies().filter(|notify| notify.kind == kind).peekable();
-        told.peek().is_some() && !told.any(|notify| notify.data == expected)
+        let mut received = payloads.notifies().filter(|notify| notify.kind == kind).peekable();
+        received.peek().is_some() && !received.any(|notify| notify.data == expected)
     };
     (
         differs(NotifyType::NAT_DETECTION_SOURCE_IP, peer),
@@ -37,7 +37,7 @@ pub(crate) fn detect(
     )
 }
 
-/// Our two notifies for a message with these SPIs from `local` to `peer`.
+/// Builds our two notifies for a message with these SPIs from `local` to `peer`.
 pub(crate) fn notifies(spi_i: Spi, spi_r: Spi, local: SocketAddr, peer: SocketAddr) -> [Notify; 2] {
     [
         Notify::new(NotifyType::NAT_DETECTION_SOURCE_IP, hash(spi_i, spi_r, local).to_vec()),

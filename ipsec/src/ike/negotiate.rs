@@ -1,7 +1,7 @@
-//! Choosing: a connection, a proposal, traffic selectors. Pure functions of policy and offer.
+//! Selection of connections, proposals and traffic selectors, as pure functions of policy and offer.
 //!
-//! We choose by our own order. The answer is made of the peer's own transforms, so that its attributes come back
-//! as they were sent (RFC 7296, 2.7 and 3.3.6).
+//! Our order of preference applies. The response reuses the peer's transforms, so that their attributes are returned
+//! unchanged (RFC 7296, 2.7 and 3.3.6).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,19 +17,19 @@ use crate::record::{EspSuite, IkeSuite};
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{Proposal, ProtocolId, Sa, Transform, TransformType, Ts};
 
-/// True when some connection may be meant by a stranger at this address.
-pub(super) fn expects(gateway: &Gateway, peer: IpAddr) -> bool {
-    open_to(gateway, peer).next().is_some()
+/// Returns true if any connection accepts peers from this address.
+pub(super) fn accepts_address(gateway: &Gateway, peer: IpAddr) -> bool {
+    connections_for_address(gateway, peer).next().is_some()
 }
 
-fn open_to(gateway: &Gateway, peer: IpAddr) -> impl Iterator<Item = &Connection> {
+fn connections_for_address(gateway: &Gateway, peer: IpAddr) -> impl Iterator<Item = &Connection> {
     gateway.connections.iter().filter(move |connection| {
         connection.remote_address.is_none_or(|address| address == peer.to_canonical())
     })
 }
 
-/// The IKE suite for an offer, over all connections that may be meant. `intermediate`: the peer knows the exchange that
-/// further key exchanges go in.
+/// Selects the IKE suite for an offer, across all connections that accept the address. `intermediate` means that the
+/// peer supports IKE_INTERMEDIATE, which additional key exchanges require.
 //= IK-41
 //= KE-1
 pub(super) fn ike(
@@ -40,11 +40,11 @@ pub(super) fn ike(
 ) -> Option<(IkeProposal, Proposal)> {
     let usable = |proposal: &&Proposal| intermediate || !proposal.has_additional();
     let offer: Vec<&Proposal> = offer.proposals.iter().filter(usable).collect();
-    best(|| open_to(gateway, peer).flat_map(|connection| &connection.ike), &offer, offered)
+    best(|| connections_for_address(gateway, peer).flat_map(|connection| &connection.ike), &offer, offered)
 }
 
-/// The same for one connection: when its IKE SA is rekeyed, and for the answer to an offer of ours.
-pub(super) fn ike_of(
+/// Like `ike`, for one connection: used for rekeys and to check the response to our offer.
+pub(super) fn ike_for_connection(
     connection: &Connection,
     offer: &Sa,
     offered: Option<Group>,
@@ -52,8 +52,8 @@ pub(super) fn ike_of(
     best(|| connection.ike.iter(), &offer.proposals.iter().collect::<Vec<_>>(), offered)
 }
 
-/// The first of ours whose group is the one of the KE payload, else the first of ours at all (then the peer has to try
-/// again with that group). What is there for old clients comes after everything else, wherever it stands.
+/// Selects our first acceptable suite with the group of the KE payload, or else our first acceptable suite (the peer
+/// must then retry with its group). Legacy suites come last, regardless of their configured position.
 //= IK-24
 //= IK-30
 //= IK-32
@@ -64,10 +64,10 @@ fn best<'a, Ours: Iterator<Item = &'a IkeProposal>>(
     offered: Option<Group>,
 ) -> Option<(IkeProposal, Proposal)> {
     let fit = |suite: &IkeProposal| {
-        let answer = offer.iter().find_map(|proposal| take_ike(proposal, suite))?;
+        let answer = offer.iter().find_map(|proposal| match_ike(proposal, suite))?;
         Some((*suite, answer))
     };
-    // Half of the suites need not be tried with most peers.
+    // Most peers offer no additional key exchange, which rules out half of the suites.
     let additional = offer.iter().any(|proposal| proposal.has_additional());
     [false, true].into_iter().find_map(|legacy| {
         let possible = move |suite: &&IkeProposal| additional || suite.additional.is_none();
@@ -76,7 +76,7 @@ fn best<'a, Ours: Iterator<Item = &'a IkeProposal>>(
     })
 }
 
-/// Our offer for the first IKE SA, which has to fit into one packet. What is there for old peers comes last.
+/// Builds our IKE_SA_INIT offer, which has to fit into one packet. Legacy suites come last.
 //= IK-35
 pub(super) fn ike_offer(ours: &[IkeProposal]) -> Sa {
     let of_kind = |legacy| {
@@ -87,12 +87,12 @@ pub(super) fn ike_offer(ours: &[IkeProposal]) -> Sa {
     Sa::new(proposals.map(|(number, proposal)| Proposal { number, ..proposal }).collect())
 }
 
-/// True if an SA payload of ours has room for all of these suites, besides the proposal that a rekey puts first.
+/// Returns true if one SA payload has room for all these suites, besides the proposal that a rekey puts first.
 pub fn fits_one_offer(suites: &[IkeProposal]) -> bool {
     ike_offer(suites).proposals.len() < limits::PROPOSALS_MAX
 }
 
-/// Our offer in a rekey: the suite of today by itself, and behind it whatever else `ours` has, in that order.
+/// Builds our offer for a rekey: the current suite as its own proposal, followed by `ours` in order.
 pub(super) fn rekey_offer(current: &IkeProposal, ours: &[&IkeProposal], spi: Spi) -> Sa {
     let all = merged(ours.iter().map(|suite| Proposal::ike(0, Some(spi), suite)).collect());
     let current = ours.contains(&current).then(|| Proposal::ike(0, Some(spi), current));
@@ -100,8 +100,9 @@ pub(super) fn rekey_offer(current: &IkeProposal, ours: &[&IkeProposal], spi: Spi
     Sa::new(proposals.map(|(number, proposal)| Proposal { number, ..proposal }).collect())
 }
 
-/// Our offer for a child in CREATE_CHILD_SA, whose KE payload has `group`. The suites with that group come first. Behind them,
-/// where policy leaves the group open, come all other groups that we accept: the peer selects one with INVALID_KE_PAYLOAD.
+/// Builds our Child SA offer for a CREATE_CHILD_SA request whose KE payload has `group`. Suites with that group come
+/// first. If the policy specifies no group, all other acceptable groups follow; the peer selects one with
+/// INVALID_KE_PAYLOAD.
 //= IK-70
 pub(super) fn child_offer(
     ours: &[&EspProposal],
@@ -124,7 +125,7 @@ pub(super) fn child_offer(
     Sa::new(proposals.map(|(number, proposal)| Proposal { number, ..proposal }).collect())
 }
 
-/// Every group, in the order in which we offer them for a child.
+/// All groups, in the order in which we offer them for a Child SA.
 const PFS_GROUPS: [Group; Group::ALL.len()] = [
     Group::Curve25519,
     Group::Ecp256,
@@ -138,7 +139,7 @@ const PFS_GROUPS: [Group; Group::ALL.len()] = [
     Group::Modp1024,
 ];
 
-/// Whether a child of this suite may use `group`: the one that the suite names, or else any that does not make it a legacy suite.
+/// Returns true if `group` is the suite's group or, if the suite has none, does not turn it into a legacy suite.
 pub(super) fn accepts_group(suite: &EspProposal, group: Group) -> bool {
     match suite.group {
         Some(own) => own == group,
@@ -146,8 +147,7 @@ pub(super) fn accepts_group(suite: &EspProposal, group: Group) -> bool {
     }
 }
 
-/// What we ask for where a child is to have a key exchange of its own, and policy may leave it to the peer which: then it is
-/// `group`, with the `additional` ones first and without them after that.
+/// Fills in `group` for the suites that specify none: first with the `additional` key exchanges, then without them.
 pub(super) fn concrete(
     ours: &[&EspProposal],
     group: Option<Group>,
@@ -168,8 +168,8 @@ pub(super) fn concrete(
     concrete
 }
 
-/// The same choice in fewer proposals: two that differ in the transforms of one type alone become one. Not where one has none
-/// of that type: a peer that does not know it would have to refuse both.
+/// Merges proposals that differ only in the transforms of one type. A proposal without that type is kept separate,
+/// because a peer that does not know the type would have to reject the merged one.
 fn merged(mut proposals: Vec<Proposal>) -> Vec<Proposal> {
     let additional = (1..=AdditionalKe::MAX).map(TransformType::of_additional);
     let kinds = [TransformType::KE, TransformType::PRF, TransformType::INTEG, TransformType::ENCR];
@@ -196,53 +196,54 @@ fn merged(mut proposals: Vec<Proposal>) -> Vec<Proposal> {
     proposals
 }
 
-/// SHA-1 hashes of the keys of all authorities that a stranger's certificate may come from, as CERTREQ has them
-/// (RFC 7296, 3.7).
+/// Returns the CERTREQ data for a peer at this address: the SHA-1 hashes of the public keys of all CAs that may issue
+/// its certificate (RFC 7296, 3.7).
 //= IK-45
-pub(super) fn authorities(gateway: &Gateway, peer: IpAddr) -> Vec<u8> {
-    let trusted = open_to(gateway, peer).filter_map(|connection| match &connection.remote_auth {
-        Auth::Certificate(authorities) => Some(authorities.certificates()),
-        Auth::Psk | Auth::Eap | Auth::Radius(_) | Auth::Tls(_) => None,
-    });
+pub(super) fn trusted_ca_hashes(gateway: &Gateway, peer: IpAddr) -> Vec<u8> {
+    let trusted =
+        connections_for_address(gateway, peer).filter_map(|connection| match &connection.remote_auth {
+            Auth::Certificate(authorities) => Some(authorities.certificates()),
+            Auth::Psk | Auth::Eap | Auth::Radius(_) | Auth::Tls(_) => None,
+        });
     let hashes: BTreeSet<[u8; 20]> = trusted.flatten().map(|authority| sha1(&[&authority.spki])).collect();
-    hashes.into_iter().take(limits::AUTHORITIES_MAX).flatten().collect()
+    hashes.into_iter().take(limits::CERTREQ_CAS_MAX).flatten().collect()
 }
 
-/// The connections for a peer that shows this identity, or none yet, in the order of the configuration.
+/// Returns the connections that match the suite, the address and any given identities, in configuration order.
 pub(super) fn connections<'a>(
     gateway: &'a Gateway,
     suite: &IkeSuite,
     peer: IpAddr,
     peer_id: Option<&Identity>,
-    asked_for: Option<&Identity>,
+    requested_id: Option<&Identity>,
 ) -> impl Iterator<Item = &'a Connection> {
     let suite = IkeProposal::from(*suite);
-    open_to(gateway, peer).filter(move |connection| {
+    connections_for_address(gateway, peer).filter(move |connection| {
         peer_id.is_none_or(|id| connection.remote_id.matches(id))
-            && asked_for.is_none_or(|id| *id == connection.local_id)
+            && requested_id.is_none_or(|id| *id == connection.local_id)
             && connection.ike.contains(&suite)
     })
 }
 
-/// What was agreed for a child.
+/// The negotiated parameters of a Child SA.
 pub(super) struct ChildChoice<'a> {
     pub policy: &'a Child,
     pub suite: EspSuite,
-    /// The answer's proposal, still with the peer's SPI.
+    /// The proposal for the response, still with the peer's SPI.
     pub answer: Proposal,
     pub local_ts: Vec<Selector>,
     pub remote_ts: Vec<Selector>,
 }
 
-/// Why there is no child.
+/// The reason why no Child SA could be negotiated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoChild {
+pub(super) enum ChildMismatch {
     TrafficSelectors,
     Proposal,
 }
 
-/// The first child of the connection whose selectors and proposals meet the offer. `with_group`: the exchange may
-/// carry a key exchange (CREATE_CHILD_SA). `dynamic`: what "remote" means where the policy leaves it open.
+/// Selects the first configured child whose selectors and proposals match the offer. `with_group` means that the
+/// exchange may carry a key exchange (CREATE_CHILD_SA). `dynamic` is used if the policy has no `remote_ts`.
 pub(super) fn child<'a>(
     connection: &'a Connection,
     offer: &Sa,
@@ -250,23 +251,23 @@ pub(super) fn child<'a>(
     ts_ours: &Ts,
     dynamic: &[Selector],
     with_group: bool,
-) -> Result<ChildChoice<'a>, NoChild> {
-    let mut met = false;
+) -> Result<ChildChoice<'a>, ChildMismatch> {
+    let mut selectors_matched = false;
     for policy in &connection.children {
         let remote = if policy.remote_ts.is_empty() { dynamic } else { &policy.remote_ts };
         let (local_ts, remote_ts) = (narrow(ts_ours, &policy.local_ts), narrow(ts_peer, remote));
         if local_ts.is_empty() || remote_ts.is_empty() {
             continue;
         }
-        met = true;
+        selectors_matched = true;
         if let Some((suite, answer)) = esp(&policy.esp, offer, with_group) {
             return Ok(ChildChoice { policy, suite, answer, local_ts, remote_ts });
         }
     }
-    Err(if met { NoChild::Proposal } else { NoChild::TrafficSelectors })
+    Err(if selectors_matched { ChildMismatch::Proposal } else { ChildMismatch::TrafficSelectors })
 }
 
-/// The suite for an ESP offer, by our order; what is there for old clients comes last.
+/// Selects the suite for an ESP offer in our order of preference. Legacy suites come last.
 //= IK-32
 //= IK-38
 //= IN-2
@@ -274,16 +275,16 @@ pub(super) fn esp(ours: &[EspProposal], offer: &Sa, with_group: bool) -> Option<
     let of_kind = |legacy| ours.iter().filter(move |suite| suite.is_legacy() == legacy);
     of_kind(false)
         .chain(of_kind(true))
-        .find_map(|suite| offer.proposals.iter().find_map(|proposal| take_esp(proposal, suite, with_group)))
+        .find_map(|suite| offer.proposals.iter().find_map(|proposal| match_esp(proposal, suite, with_group)))
 }
 
-/// What is asked for, cut to what is allowed, in the peer's order (RFC 7296, 2.9).
+/// Narrows the requested selectors to the allowed ones, keeping the peer's order (RFC 7296, 2.9).
 //= IK-64
 //= IK-66
-pub(super) fn narrow(asked: &Ts, allowed: &[Selector]) -> Vec<Selector> {
+pub(super) fn narrow(requested: &Ts, allowed: &[Selector]) -> Vec<Selector> {
     let mut result: Vec<Selector> = Vec::new();
-    for asked in &asked.selectors {
-        for common in allowed.iter().filter_map(|allowed| asked.intersect(allowed)) {
+    for requested in &requested.selectors {
+        for common in allowed.iter().filter_map(|allowed| requested.intersect(allowed)) {
             if result.len() < limits::SELECTORS_PER_SIDE && !result.iter().any(|known| known.covers(&common))
             {
                 result.retain(|known| !common.covers(known));
@@ -296,46 +297,46 @@ pub(super) fn narrow(asked: &Ts, allowed: &[Selector]) -> Vec<Selector> {
 
 //= IK-33
 //= IK-37
-fn take_ike(proposal: &Proposal, suite: &IkeProposal) -> Option<Proposal> {
-    let mut answer = Answer::to(proposal, ProtocolId::IKE)?;
+fn match_ike(proposal: &Proposal, suite: &IkeProposal) -> Option<Proposal> {
+    let mut answer = Selection::new(proposal, ProtocolId::IKE)?;
     answer.protection(suite.protection)?;
-    answer.one(TransformType::PRF, |transform| transform.as_prf() == Some(suite.prf))?;
-    answer.one(TransformType::KE, |transform| transform.as_group() == Some(suite.group))?;
+    answer.select(TransformType::PRF, |transform| transform.as_prf() == Some(suite.prf))?;
+    answer.select(TransformType::KE, |transform| transform.as_group() == Some(suite.group))?;
     answer.additional(suite.additional)?;
-    answer.rest(true)
+    answer.finish(true)
 }
 
-fn take_esp(proposal: &Proposal, suite: &EspProposal, with_group: bool) -> Option<(EspSuite, Proposal)> {
-    let mut answer = Answer::to(proposal, ProtocolId::ESP)?;
+fn match_esp(proposal: &Proposal, suite: &EspProposal, with_group: bool) -> Option<(EspSuite, Proposal)> {
+    let mut answer = Selection::new(proposal, ProtocolId::ESP)?;
     answer.protection(suite.protection)?;
     //= ES-13
     let esn = match suite.esn {
         Some(esn) => esn,
         None => proposal.of(TransformType::SN).any(|transform| transform.as_esn() == Some(true)),
     };
-    answer.one(TransformType::SN, |transform| transform.as_esn() == Some(esn))?;
+    answer.select(TransformType::SN, |transform| transform.as_esn() == Some(esn))?;
     let group = if with_group { answer.group(suite)? } else { None };
     let additional = match (group, suite.group) {
         (None, _) => AdditionalKe::NONE,
         (Some(_), Some(_)) => answer.additional(suite.additional)?,
         (Some(_), None) => answer.any_additional(suite)?,
     };
-    let answer = answer.rest(with_group)?;
+    let answer = answer.finish(with_group)?;
     Some((EspSuite { protection: suite.protection, esn, group, additional }, answer))
 }
 
-/// An answer in the making: one transform of each type of the peer's proposal.
-struct Answer<'a> {
+/// A response proposal under construction: one transform of each type in the peer's proposal.
+struct Selection<'a> {
     offer: &'a Proposal,
     taken: Vec<Transform>,
 }
 
-impl<'a> Answer<'a> {
-    fn to(offer: &'a Proposal, protocol: ProtocolId) -> Option<Answer<'a>> {
-        (offer.protocol == protocol).then_some(Answer { offer, taken: Vec::new() })
+impl<'a> Selection<'a> {
+    fn new(offer: &'a Proposal, protocol: ProtocolId) -> Option<Selection<'a>> {
+        (offer.protocol == protocol).then_some(Selection { offer, taken: Vec::new() })
     }
 
-    fn one(&mut self, kind: TransformType, fits: impl Fn(&Transform) -> bool) -> Option<()> {
+    fn select(&mut self, kind: TransformType, fits: impl Fn(&Transform) -> bool) -> Option<()> {
         self.taken.push(self.offer.of(kind).find(|transform| fits(transform))?.clone());
         Some(())
     }
@@ -343,26 +344,27 @@ impl<'a> Answer<'a> {
     //= IK-34
     //= IK-36
     fn protection(&mut self, protection: crypto::cipher::Protection) -> Option<()> {
-        self.one(TransformType::ENCR, |transform| transform.as_cipher() == Some(protection.cipher()))?;
+        self.select(TransformType::ENCR, |transform| transform.as_cipher() == Some(protection.cipher()))?;
         match protection.integ() {
-            Some(integ) => self.one(TransformType::INTEG, |transform| transform.as_integ() == Some(integ)),
+            Some(integ) => self.select(TransformType::INTEG, |transform| transform.as_integ() == Some(integ)),
             None if self.offer.has(TransformType::INTEG) => {
-                self.one(TransformType::INTEG, Transform::is_none)
+                self.select(TransformType::INTEG, Transform::is_none)
             }
             None => Some(()),
         }
     }
 
-    /// A key exchange of the child's own: ours where offered, else none where that is offered, else (when policy
-    /// asks for none) any that we know, and that is not weaker than the rest. The outer `None`: not acceptable.
+    /// Selects the PFS group: ours if offered, else NONE if offered, else (if the policy specifies no group) any
+    /// supported group that does not make the suite a legacy one. The outer `None` means that the proposal is
+    /// unacceptable.
     //= IK-70
     fn group(&mut self, suite: &EspProposal) -> Option<Option<Group>> {
         let wanted = suite.group;
-        let fair = |group| accepts_group(suite, group);
+        let acceptable = |group| accepts_group(suite, group);
         let offered = || self.offer.of(TransformType::KE);
         let ours = offered().find(|transform| wanted.is_some() && transform.as_group() == wanted);
         let chosen = ours.or_else(|| offered().find(|transform| transform.is_none())).or_else(|| {
-            offered().find(|transform| wanted.is_none() && transform.as_group().is_some_and(fair))
+            offered().find(|transform| wanted.is_none() && transform.as_group().is_some_and(acceptable))
         });
         match chosen {
             Some(transform) => {
@@ -373,17 +375,18 @@ impl<'a> Answer<'a> {
         }
     }
 
-    /// Exactly these.
+    /// Selects exactly these additional key exchanges.
     //= KE-2
     fn additional(&mut self, wanted: AdditionalKe) -> Option<AdditionalKe> {
         for (number, group) in wanted.iter() {
             let kind = TransformType::of_additional(number);
-            self.one(kind, |transform| transform.as_additional() == Some(group))?;
+            self.select(kind, |transform| transform.as_additional() == Some(group))?;
         }
         Some(wanted)
     }
 
-    /// As the peer likes: of each type its first method that we know and that is not weaker than the rest, or none.
+    /// Selects, for each type, the peer's first choice that is NONE or a supported method that does not make the suite
+    /// a legacy one.
     //= KE-2
     //= KE-3
     fn any_additional(&mut self, suite: &EspProposal) -> Option<AdditionalKe> {
@@ -393,8 +396,9 @@ impl<'a> Answer<'a> {
                 true => Some(chosen),
                 false => chosen.with(kind.additional()?, transform.as_additional()?),
             };
-            let fair = |additional| suite.is_legacy() || !EspProposal { additional, ..*suite }.is_legacy();
-            let fits = |transform: &&Transform| with(transform).is_some_and(fair);
+            let acceptable =
+                |additional| suite.is_legacy() || !EspProposal { additional, ..*suite }.is_legacy();
+            let fits = |transform: &&Transform| with(transform).is_some_and(acceptable);
             if let Some(transform) = self.offer.of(kind).find(fits) {
                 chosen = with(transform)?;
                 self.taken.push(transform.clone());
@@ -403,14 +407,14 @@ impl<'a> Answer<'a> {
         Some(chosen)
     }
 
-    /// Types that nothing was chosen of make the proposal unacceptable, unless "none" will do. In IKE_AUTH what is said of
-    /// key exchanges is passed over: there is none to do.
-    fn rest(mut self, with_group: bool) -> Option<Proposal> {
+    /// Completes the proposal. Every remaining transform type must offer NONE. In IKE_AUTH, which has no key exchange,
+    /// key exchange transforms are ignored.
+    fn finish(mut self, with_group: bool) -> Option<Proposal> {
         for transform in &self.offer.transforms {
             let settled = self.taken.iter().any(|taken| taken.kind == transform.kind);
             let exchange = transform.kind == TransformType::KE || transform.kind.is_additional();
             if !settled && (with_group || !exchange) {
-                self.one(transform.kind, Transform::is_none)?;
+                self.select(transform.kind, Transform::is_none)?;
             }
         }
         Some(Proposal { transforms: self.taken, ..self.offer.clone() })
@@ -429,10 +433,10 @@ mod tests {
         })
     }
 
-    /// No more and no less than what the suites say, whatever a peer takes of it.
+    /// The merged offer allows exactly the configured suites.
     //= test IK-35
     #[test]
-    fn an_offer_is_short_and_says_the_same() {
+    fn merged_offer_is_short_and_equivalent() {
         use crate::policy::suites::{legacy_ike, modern_ike};
         for (suites, proposals) in [
             (modern_ike(), 4),
@@ -444,8 +448,9 @@ mod tests {
             let mut octets = Vec::new();
             offer.emit(&mut octets);
             assert!(octets.len() < 900, "{} octets", octets.len());
-            let said = |suite: &IkeProposal| offer.proposals.iter().any(|it| take_ike(it, suite).is_some());
-            assert!(suites.iter().all(said));
+            let is_offered =
+                |suite: &IkeProposal| offer.proposals.iter().any(|it| match_ike(it, suite).is_some());
+            assert!(suites.iter().all(is_offered));
             let choices = |proposal: &Proposal| {
                 let kinds = (TransformType::ENCR.0..=TransformType::ADDKE7.0).map(TransformType);
                 kinds.map(|kind| proposal.of(kind).count().max(1)).product::<usize>()
@@ -457,7 +462,7 @@ mod tests {
     //= test KE-2
     //= test KE-3
     #[test]
-    fn further_key_exchanges_as_the_peer_likes() {
+    fn additional_key_exchanges_follow_peer_preference() {
         use crypto::cipher::{Cipher, Protection};
         let suite = EspProposal::new(Protection::new(Cipher::AesGcm256, None).unwrap(), None, Some(false));
         let with = |number, group| Transform::additional(number, group);
@@ -476,12 +481,13 @@ mod tests {
             let group = Some(Group::Curve25519);
             let mut proposal = Proposal::esp(1, ChildSpi(256), &EspProposal { group, ..suite }, true);
             proposal.transforms.extend(offered);
-            let offer = Sa::answer(proposal);
+            let offer = Sa::response(proposal);
             let agreed = esp(&[suite], &offer, true);
             assert_eq!(agreed.as_ref().map(|(suite, _)| suite.additional), taken, "{offer:?}");
-            let answer = agreed.map(|(_, answer)| Sa::answer(answer));
-            assert!(answer.is_none_or(|answer| answer.answers(&offer)), "{offer:?}");
-            let (suite, answer) = esp(&[suite], &offer, false).expect("in IKE_AUTH nothing is exchanged");
+            let answer = agreed.map(|(_, answer)| Sa::response(answer));
+            assert!(answer.is_none_or(|answer| answer.matches_offer(&offer)), "{offer:?}");
+            let (suite, answer) =
+                esp(&[suite], &offer, false).expect("IKE_AUTH ignores key exchange transforms");
             assert!(suite.group.is_none() && suite.additional.is_none() && !answer.has_additional());
         }
     }
@@ -489,16 +495,16 @@ mod tests {
     //= test IK-64
     //= test IK-66
     #[test]
-    fn selectors_are_cut_to_policy() {
+    fn selectors_are_narrowed_to_policy() {
         let allowed = [net("10.10.0.0/24"), net("10.20.0.0/16")];
-        for (asked, result) in [
+        for (requested, result) in [
             (vec![net("0.0.0.0/0")], vec![net("10.10.0.0/24"), net("10.20.0.0/16")]),
             (vec![net("10.10.0.5/32"), net("0.0.0.0/0")], vec![net("10.10.0.0/24"), net("10.20.0.0/16")]),
             (vec![net("10.20.1.0/24")], vec![net("10.20.1.0/24")]),
             (vec![net("192.168.0.0/16")], vec![]),
             (vec![net("::/0")], vec![]),
         ] {
-            assert_eq!(narrow(&Ts::new(asked.clone()), &allowed), result, "{asked:?}");
+            assert_eq!(narrow(&Ts::new(requested.clone()), &allowed), result, "{requested:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Post-quantum pre-shared keys in IKE_AUTH, both roles (RFC 8784): who has recorded today's key exchanges cannot read them
-//! without this key, whatever he can compute.
+//! Post-quantum pre-shared keys (PPKs) in IKE_AUTH, both roles (RFC 8784). Without the PPK, recorded traffic cannot be
+//! decrypted even by an attacker that breaks the key exchange.
 //!
 //! ```text
 //!   USE_PPK <──> USE_PPK
-//!   PPK_IDENTITY, AUTH with the key in it [, NO_PPK_AUTH]  ──>  we have it:  AUTH likewise, PPK_IDENTITY
-//!                                                               we have not: AUTH as if without all that
+//!   PPK_IDENTITY, AUTH with the PPK [, NO_PPK_AUTH]  ──>  PPK known:    AUTH with the PPK, PPK_IDENTITY
+//!                                                         PPK unknown:  AUTH without a PPK
 //! ```
 
 use crypto::prf::Prf;
@@ -15,10 +15,10 @@ use crate::wire::{Auth, NotifyType, Payloads};
 
 use super::{Context, keys};
 
-/// The AUTH of the peer that counts, and the keys that it follows from, where a key that both know is in them.
+/// The peer's AUTH payload to verify and, if a PPK is used, the keys with the PPK mixed in.
 pub(super) type Chosen = (Auth, Option<Box<IkeKeys>>);
 
-/// What to make of the peer's last or only AUTH.
+/// Decides whether the peer's final AUTH payload is verified with or without a PPK.
 //= PP-2
 //= PP-3
 //= EX-11
@@ -31,7 +31,7 @@ pub(super) fn choose(
     let auth = payloads.auth().ok_or("no AUTH")?;
     let Some(named) = payloads.notify(NotifyType::PPK_IDENTITY) else {
         return match connection.ppk.required {
-            true => Err("no post-quantum pre-shared key, and one is required"),
+            true => Err("the required post-quantum pre-shared key was not used"),
             false => Ok((auth.clone(), None)),
         };
     };
@@ -41,29 +41,30 @@ pub(super) fn choose(
         (None, Some(without)) if !connection.ppk.required => {
             Ok((Auth { method: auth.method, data: without.data.clone() }, None))
         }
-        (None, _) => Err("a post-quantum pre-shared key that we do not have"),
+        (None, _) => Err("unknown post-quantum pre-shared key"),
     }
 }
 
-/// The PPK_ID in the peer's message.
-pub(super) fn named(payloads: &Payloads) -> Option<Vec<u8>> {
+/// Returns the PPK_ID in the peer's message.
+pub(super) fn peer_ppk_id(payloads: &Payloads) -> Option<Vec<u8>> {
     payloads.notify(NotifyType::PPK_IDENTITY)?.ppk_id().map(<[u8]>::to_vec)
 }
 
-/// The PPK_ID and the keys that we call with. `None`: without one; the reason: it is required and there is none.
+/// Returns the PPK_ID and the mixed keys to use as initiator, or `None` to use no PPK. Fails if a required PPK is
+/// unavailable.
 //= PP-1
 //= PP-2
-pub(super) fn own<'a>(
+pub(super) fn initiator_keys<'a>(
     connection: &'a Connection,
     (prf, keys): (Prf, &IkeKeys),
     known: bool,
     ctx: &Context<'_>,
 ) -> Result<Option<(&'a [u8], IkeKeys)>, &'static str> {
-    let ours = connection.ppk.named().and_then(|id| Some((id, ctx.gateway.ppk(id)?)));
+    let ours = connection.ppk.initiator_id().and_then(|id| Some((id, ctx.gateway.ppk(id)?)));
     match ours.filter(|_| known) {
         Some((id, ppk)) => Ok(Some((id, keys::mixed(prf, keys, ppk)))),
         None if !connection.ppk.required => Ok(None),
-        None if known => Err("its post-quantum pre-shared key is not there"),
-        None => Err("the peer knows no post-quantum pre-shared keys"),
+        None if known => Err("the post-quantum pre-shared key is not configured"),
+        None => Err("the peer does not use the required post-quantum pre-shared key"),
     }
 }

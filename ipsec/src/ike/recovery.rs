@@ -1,12 +1,12 @@
 //! Replaces the SAs that are stale after a discontinuity (`docs/restore.md`), a few at a time.
 //!
 //! ```text
-//!   stale IKE SA ─> probe for the peer's message ID ─> rekey the IKE SA ─> replace each stale child ─> recovered
+//!   stale IKE SA ─> probe for the peer's message ID ─> rekey the IKE SA ─> replace each stale Child SA ─> recovered
 //!                    `probe`                            `ike_sa`            `children`
-//!        └─ no answer, or refused ─> Closing ─> Delete over a range of message IDs ─> removed
+//!        └─ no response, or refused ─> Closing ─> Delete over a range of message IDs ─> removed
 //! ```
 //!
-//! This file schedules the work of one segment. Probes share one rate limit, and at most `AT_ONCE` SAs wait for a commit or for
+//! This file schedules the work of one segment. Probes share one rate limit, and at most `CONCURRENT_MAX` SAs wait for a commit or for
 //! a first response, so that silent peers delay no other peer's rekey. Only the records are replicated: a new owner starts
 //! again from them.
 
@@ -16,11 +16,11 @@ mod probe;
 
 use std::collections::BTreeMap;
 
-use crate::limits::recovery::{AT_ONCE, MOVE_PAUSE_MS};
+use crate::limits::recovery::{CONCURRENT_MAX, MOVE_PAUSE_MS};
 use crate::record::IkeRecord;
 use crate::types::{Millis, Spi};
 
-use super::{Context, Endpoint, Event, Verdict};
+use super::{Action, Context, Endpoint, Event};
 use children::StaleChildren;
 use ike_sa::StaleIke;
 
@@ -28,7 +28,7 @@ use ike_sa::StaleIke;
 #[derive(Default)]
 pub(super) struct Recovery {
     ike: BTreeMap<Spi, StaleIke>,
-    /// By the IKE SA that has inherited them, which is not stale.
+    /// Keyed by the new IKE SA that has inherited them.
     children: BTreeMap<Spi, StaleChildren>,
     /// No probe is sent before this time.
     next_probe: Millis,
@@ -36,18 +36,18 @@ pub(super) struct Recovery {
     paused_until: Millis,
 }
 
-/// In order of priority: a recovery that has begun is finished first.
+/// In order of priority: a recovery in progress is finished first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Action {
+enum TaskKind {
     ReplaceChild,
     Commit,
     Probe,
 }
 
-/// The next action for one SA. Of those that are due, the least goes first.
+/// The next step for one SA. Among due tasks, the smallest runs first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Task {
-    action: Action,
+    kind: TaskKind,
     /// Nothing has arrived from the peer.
     silent: bool,
     at: Millis,
@@ -55,10 +55,10 @@ struct Task {
 }
 
 impl Recovery {
-    /// Follows the current value of a record.
+    /// Updates the recovery state from the current record.
     pub fn track(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
         if ctx.view.is_stale_ike(record.spi) {
-            self.ike.entry(record.spi).or_insert_with(|| StaleIke::new(record, ctx)).follow(record, ctx.now);
+            self.ike.entry(record.spi).or_insert_with(|| StaleIke::new(record, ctx)).update(record, ctx.now);
         } else if children::next_stale(record, ctx).is_some() {
             self.children.entry(record.spi).or_default();
         }
@@ -71,11 +71,11 @@ impl Recovery {
 }
 
 impl Endpoint {
-    /// A packet arrived for a child of that IKE SA. If the IKE SA is stale, it is recovered before those of silent peers.
-    /// The packet need not be authentic: it changes only the order.
+    /// Reports a packet for a Child SA of this IKE SA. If the IKE SA is stale, it is recovered before those of silent
+    /// peers. The packet need not be authentic, because it affects only the order.
     pub fn prioritize_recovery(&mut self, spi: Spi, ctx: &Context<'_>) {
         if let Some(stale) = self.recovery.ike.get_mut(&spi) {
-            stale.hear(ctx.now);
+            stale.mark_peer_active(ctx.now);
         }
     }
 
@@ -85,27 +85,27 @@ impl Endpoint {
         self.recovery.paused_until = ctx.now.after(MOVE_PAUSE_MS);
     }
 
-    /// Whether a stale IKE SA waits for a commit, or for the response to a request that has not been retransmitted yet.
+    /// Returns true if a stale IKE SA waits for a commit, or for the response to a request not yet retransmitted.
     pub fn is_rekeying_stale(&self) -> bool {
         let busy = |spi| self.sas.get(spi).is_some_and(|sa| sa.busy);
         self.recovery.ike.iter().any(|(spi, stale)| busy(spi) || stale.awaits_first_response())
     }
 
-    /// Carries out the most urgent action that is due, if any.
-    pub(super) fn recover(&mut self, ctx: &mut Context<'_>) -> Option<Verdict> {
-        // Each action postpones or ends its task, so this loop ends.
+    /// Runs the most urgent task that is due, if any.
+    pub(super) fn recover(&mut self, ctx: &mut Context<'_>) -> Option<Action> {
+        // Each task postpones or removes itself, so this loop terminates.
         loop {
             let due = self.recovery_tasks().filter(|task| self.start_of(task) <= ctx.now);
-            let Task { action, spi, .. } = due.min()?;
+            let Task { kind, spi, .. } = due.min()?;
             let Some(record) = ctx.view.record(spi) else {
                 self.refresh(spi, ctx);
                 continue;
             };
             self.recovery.track(&record, ctx);
-            let verdict = match action {
-                Action::ReplaceChild => self.replace_stale_child(&record, ctx),
-                Action::Commit => self.advance_stale(&record, ctx),
-                Action::Probe => self.probe(&record, ctx),
+            let verdict = match kind {
+                TaskKind::ReplaceChild => self.replace_stale_child(&record, ctx),
+                TaskKind::Commit => self.advance_stale(&record, ctx),
+                TaskKind::Probe => self.probe(&record, ctx),
             };
             if verdict.is_some() {
                 return verdict;
@@ -113,35 +113,39 @@ impl Endpoint {
         }
     }
 
-    /// When `recover` has something to do.
+    /// Returns when `recover` must run next.
     pub(super) fn next_recovery(&self) -> Option<Millis> {
         self.recovery_tasks().map(|task| self.start_of(&task)).min()
     }
 
     fn start_of(&self, task: &Task) -> Millis {
-        match task.action {
-            Action::Probe => task.at.max(self.recovery.next_probe),
-            Action::Commit => task.at.max(self.recovery.paused_until),
-            Action::ReplaceChild => task.at,
+        match task.kind {
+            TaskKind::Probe => task.at.max(self.recovery.next_probe),
+            TaskKind::Commit => task.at.max(self.recovery.paused_until),
+            TaskKind::ReplaceChild => task.at,
         }
     }
 
     fn recovery_tasks(&self) -> impl Iterator<Item = Task> + '_ {
         let ike =
             self.recovery.ike.iter().filter_map(|(&spi, stale)| Some((spi, stale, self.sas.get(&spi)?)));
-        let heirs =
+        let new_sas =
             self.recovery.children.iter().filter_map(|(&spi, stale)| Some((spi, stale, self.sas.get(&spi)?)));
         let active = ike.clone().filter(|(_, stale, sa)| sa.busy || stale.awaits_first_response()).count()
-            + heirs.clone().filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response()).count();
+            + new_sas.clone().filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response()).count();
         let of_ike = ike.filter(|(.., sa)| !sa.busy).flat_map(|(spi, stale, sa)| {
-            let task = move |action, at| Task { action, silent: !stale.heard, at, spi };
-            let probe = stale.probe_at().map(|at| task(Action::Probe, at));
-            probe.into_iter().chain([task(Action::Commit, stale.commit_at(&sa.timers))])
+            let task = move |kind, at| Task { kind, silent: !stale.peer_active, at, spi };
+            let probe = stale.probe_at().map(|at| task(TaskKind::Probe, at));
+            probe.into_iter().chain([task(TaskKind::Commit, stale.commit_at(&sa.timers))])
         });
-        let of_children = heirs.filter(|(.., sa)| !sa.busy && sa.timers.is_idle()).map(|(spi, stale, _)| {
-            Task { action: Action::ReplaceChild, silent: false, at: stale.not_before, spi }
-        });
-        of_ike.chain(of_children).filter(move |task| task.action == Action::Probe || active < AT_ONCE)
+        let of_children =
+            new_sas.filter(|(.., sa)| !sa.busy && sa.timers.is_idle()).map(|(spi, stale, _)| Task {
+                kind: TaskKind::ReplaceChild,
+                silent: false,
+                at: stale.not_before,
+                spi,
+            });
+        of_ike.chain(of_children).filter(move |task| task.kind == TaskKind::Probe || active < CONCURRENT_MAX)
     }
 }
 

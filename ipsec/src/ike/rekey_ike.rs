@@ -1,28 +1,28 @@
-//! Rekeying the IKE SA, both roles, and both at once (RFC 7296, 1.3.2, 2.8, 2.8.2, 2.18).
+//! IKE SA rekeying in both roles, including rekey collisions (RFC 7296, 1.3.2, 2.8, 2.8.2, 2.18).
 //!
-//! The new IKE SA is a record of its own in the same segment. It inherits the children; the old one becomes
-//! `Replaced` until the side that asked for the rekey deletes it. When both ask, the children wait with the old one
-//! until our answer is there; then the nonces decide who inherits.
+//! The new IKE SA is a separate record in the same segment, and inherits the Child SAs. The old one stays `Replaced`
+//! until the initiator of the rekey deletes it. In a collision, the Child SAs stay with the old IKE SA until our
+//! request is answered; then the nonces decide which new IKE SA inherits them.
 
 use crypto::kex::PrivateKey;
 
 use crate::limits;
 use crate::policy::IkeProposal;
 use crate::record::{
-    AgreedSa, HalfMade, IkeKeys, IkeRecord, IkeRekey, IkeSuite, Mobility, Phase, Purpose, SharedSecrets,
-    Side, Step, Why,
+    AgreedSa, CloseReason, IkeKeys, IkeRecord, IkeRekey, IkeSuite, Mobility, PendingSa, Phase, Purpose,
+    SharedSecrets, Side, Step,
 };
 use crate::types::{MessageId, Revision, Spi};
 use crate::wire::{ExchangeType, Ke, Nonce, Notify, NotifyType, Payloads, Sa};
 
 use super::create_child::exchange_keys;
-use super::exchange::{Answer, Ask, Conclusion, ours_survives};
-use super::informational::{crossed_heir, delete_ike};
+use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, ours_survives};
+use super::informational::{colliding_ike_sa, delete_ike};
 use super::ke_retry::requested_group;
-use super::{Context, Endpoint, Event, Order, RekeyFailure, keys, negotiate};
+use super::{Context, Endpoint, Event, RekeyFailure, SaCommand, keys, negotiate};
 
 impl Endpoint {
-    /// The peer's request.
+    /// Handles the peer's rekey request.
     //= IK-69
     //= IK-73
     pub(super) fn rekey_ike(
@@ -30,18 +30,21 @@ impl Endpoint {
         record: &IkeRecord,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Answer {
+    ) -> RequestOutcome {
         match self.agree_on_successor(record, payloads, ctx) {
             Ok((half_made, answer)) => {
                 let mut steps = Vec::new();
-                if our_rekey(record).is_some()
+                if outstanding_ike_rekey(record).is_some()
                     && let AgreedSa::Ike { spi, .. } = &half_made.sa
                 {
-                    steps.push(Step::Crossed { nonce: half_made.nonces().lower().to_vec(), spi: spi.0 });
+                    steps.push(Step::RekeyCollision {
+                        nonce: half_made.nonces().lower().to_vec(),
+                        spi: spi.0,
+                    });
                 }
-                self.agreed(record, half_made, (steps, answer), ctx)
+                self.accept_sa(record, half_made, (steps, answer), ctx)
             }
-            Err(notify) => Answer::refuse_rekey(record, None, notify),
+            Err(notify) => RequestOutcome::refuse_rekey(record, None, notify),
         }
     }
 
@@ -50,14 +53,15 @@ impl Endpoint {
         record: &IkeRecord,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Result<(HalfMade, Payloads), Notify> {
+    ) -> Result<(PendingSa, Payloads), Notify> {
         let invalid = || Notify::bare(NotifyType::INVALID_SYNTAX);
         let refused = || Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN);
         let connection = ctx.gateway.connection(&record.connection).ok_or_else(refused)?;
         let (offer, nonce_i) = (payloads.sa().ok_or_else(invalid)?, payloads.nonce().ok_or_else(invalid)?);
         let offered = payloads.ke().and_then(|ke| ke.group.group());
         //= IK-37
-        let (chosen, answer) = negotiate::ike_of(connection, offer, offered).ok_or_else(refused)?;
+        let (chosen, answer) =
+            negotiate::ike_for_connection(connection, offer, offered).ok_or_else(refused)?;
         if !nonce_i.fits(chosen.prf) {
             return Err(invalid());
         }
@@ -66,7 +70,7 @@ impl Endpoint {
         let (ke, shared) = exchange_keys(chosen.group, payloads.ke(), ctx)?;
         let nonce_r = Nonce::random(ctx.rng);
         let spi = self.fresh_spi(ctx).ok_or(Notify::bare(NotifyType::TEMPORARY_FAILURE))?;
-        let half_made = HalfMade {
+        let half_made = PendingSa {
             sa: AgreedSa::Ike { spi, peer_spi, suite: chosen.into() },
             nonce_i: nonce_i.0.clone(),
             nonce_r: nonce_r.0.clone(),
@@ -74,14 +78,18 @@ impl Endpoint {
             done: 0,
         };
         let payloads = Payloads::default()
-            .with(Sa::answer(answer.with_spi(spi.0.to_be_bytes().to_vec())))
+            .with(Sa::response(answer.with_spi(spi.0.to_be_bytes().to_vec())))
             .with(nonce_r)
             .with(ke);
         Ok((half_made, payloads))
     }
 
-    /// Our request. The group that the SA was made with comes first: some peers cannot be told another (IK-81).
-    pub(super) fn ask_ike_rekey(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) -> Option<Ask> {
+    /// Builds our rekey request. The SA's current group comes first, because some peers cannot switch groups (IK-81).
+    pub(super) fn ike_rekey_request(
+        &mut self,
+        record: &IkeRecord,
+        ctx: &mut Context<'_>,
+    ) -> Option<OutgoingRequest> {
         let mut suites = rekey_suites(record, ctx);
         let preferred = self.sas.get(&record.spi).and_then(|sa| sa.ike_ke.group);
         let mut candidates = preferred.into_iter().chain([record.suite.group]);
@@ -97,15 +105,15 @@ impl Endpoint {
             .with(nonce.clone())
             .with(Ke::new(group, private.public()));
         let rekey =
-            IkeRekey { new_spi: spi, nonce: nonce.0, private: (group, private.export()), crossed: None };
-        Some(Ask {
+            IkeRekey { new_spi: spi, nonce: nonce.0, private: (group, private.export()), collision: None };
+        Some(OutgoingRequest {
             exchange: ExchangeType::CREATE_CHILD_SA,
             payloads,
             purpose: Purpose::RekeyIke(Box::new(rekey)),
         })
     }
 
-    /// The peer's answer to our request.
+    /// Handles the response to our rekey request.
     pub(super) fn conclude_ike_rekey(
         &mut self,
         record: &IkeRecord,
@@ -113,30 +121,32 @@ impl Endpoint {
         payloads: &Payloads,
         ctx: &mut Context<'_>,
     ) -> Conclusion {
-        let crossed = rekey.crossed.as_ref();
+        let crossed = rekey.collision.as_ref();
         if let Some(error) = payloads.error() {
             let mut conclusion = Conclusion { refused: true, ..Conclusion::default() };
-            match crossed.and_then(|(_, heir)| Some((*heir, heir_spis(*heir, ctx)?))) {
-                Some((heir, spis)) => hand_over(record, heir, Some(spis), &mut conclusion),
+            match crossed.and_then(|(_, new_spi)| Some((*new_spi, new_sa_spis(*new_spi, ctx)?))) {
+                Some((new_spi, spis)) => transfer_children(record, new_spi, Some(spis), &mut conclusion),
                 None => conclusion.events.extend(self.ike_rekey_refused(record, rekey, error, ctx)),
             }
             return conclusion;
         }
-        let Some(half_made) = made_of_answer(record, rekey, payloads, ctx) else {
-            return Conclusion::misbehaved();
+        let Some(half_made) = sa_from_response(record, rekey, payloads, ctx) else {
+            return Conclusion::protocol_violation();
         };
         //= IK-75
         let survives = |(theirs, _): &(Vec<u8>, Spi)| ours_survives(half_made.nonces().lower(), theirs);
-        // The peer may have gone on with its own already.
+        // The peer may already have completed its own rekey.
         let lost = record.phase != Phase::Established || !crossed.is_none_or(survives);
-        let heir = crossed.map(|(_, heir)| *heir);
+        let new_spi = crossed.map(|(_, new_spi)| *new_spi);
         let mut conclusion = match keyed_ike(record, Side::Us, &half_made, ctx) {
             Some(successor) if half_made.next().is_none() => ike_rekeyed(record, successor, lost),
-            _ => self.go_on(record, half_made, (lost, heir), payloads, ctx),
+            _ => self.continue_key_exchanges(record, half_made, (lost, new_spi), payloads, ctx),
         };
-        match heir {
-            Some(heir) if lost => hand_over(record, heir, heir_spis(heir, ctx), &mut conclusion),
-            // The peer does not go on with its own.
+        match new_spi {
+            Some(new_spi) if lost => {
+                transfer_children(record, new_spi, new_sa_spis(new_spi, ctx), &mut conclusion)
+            }
+            // The peer will not continue its own rekey.
             Some(_) => conclusion.steps.push(Step::Await(None)),
             None => {}
         }
@@ -156,7 +166,7 @@ impl Endpoint {
         let offered = |group: &_| rekey_suites(record, ctx).iter().any(|suite| suite.group == *group);
         let other = requested_group(error).filter(|group| *group != rekey.private.0).filter(offered);
         if sa.ike_ke.refused(other) {
-            sa.timers.wish(Order::RekeyIke(record.spi));
+            sa.timers.enqueue(SaCommand::RekeyIke(record.spi));
             return None;
         }
         sa.timers.ike.rekey = Some(ctx.now.after(limits::TEMPORARY_FAILURE_WAIT_MS));
@@ -164,79 +174,84 @@ impl Endpoint {
     }
 }
 
-/// The suites that we offer in a rekey. An IKE SA that was agreed without a legacy suite is never offered one.
+/// Returns the suites to offer in a rekey. Legacy suites are offered only if the IKE SA uses one.
 fn rekey_suites<'a>(record: &IkeRecord, ctx: &Context<'a>) -> Vec<&'a IkeProposal> {
     let legacy = IkeProposal::from(record.suite).is_legacy();
     let all = ctx.gateway.connection(&record.connection).into_iter().flat_map(|connection| &connection.ike);
     all.filter(|suite| legacy || !suite.is_legacy()).collect()
 }
 
-/// We have asked for this IKE SA in place of `record`, and there it is. `lost`: the peer has asked too, and its own one stays.
+/// Completes our rekey of `record`. `lost` means that the peer's SA won a rekey collision.
 pub(super) fn ike_rekeyed(record: &IkeRecord, successor: IkeRecord, lost: bool) -> Conclusion {
     let mut conclusion = Conclusion::default();
     if lost {
-        let loser = IkeRecord { phase: Phase::Closing { why: Why::Rekeyed }, ..successor };
+        let loser = IkeRecord { phase: Phase::Closing { why: CloseReason::Rekeyed }, ..successor };
         conclusion.steps.push(Step::AddIke(Box::new(loser)));
         return conclusion;
     }
     let (new, spis) = (successor.spi, successor.spis());
     conclusion.steps.push(Step::AddIke(Box::new(successor)));
-    hand_over(record, new, Some(spis), &mut conclusion);
-    conclusion.ask = Some(delete_ike());
+    transfer_children(record, new, Some(spis), &mut conclusion);
+    conclusion.next_request = Some(delete_ike());
     conclusion
 }
 
-pub(super) fn our_rekey(record: &IkeRecord) -> Option<&IkeRekey> {
+pub(super) fn outstanding_ike_rekey(record: &IkeRecord) -> Option<&IkeRekey> {
     match record.outstanding.as_ref().map(|outstanding| &outstanding.purpose) {
         Some(Purpose::RekeyIke(rekey)) => Some(rekey),
         _ => None,
     }
 }
 
-/// Without `spis` there is no heir, or not yet.
-fn hand_over(record: &IkeRecord, heir: Spi, spis: Option<(Spi, Spi)>, conclusion: &mut Conclusion) {
+/// Lets `new_spi` inherit the Child SAs. Does nothing if `spis` is `None`: the new IKE SA does not exist, or not yet.
+fn transfer_children(
+    record: &IkeRecord,
+    new_spi: Spi,
+    spis: Option<(Spi, Spi)>,
+    conclusion: &mut Conclusion,
+) {
     if let Some(spis) = spis.filter(|_| record.phase == Phase::Established) {
-        conclusion.steps.push(Step::Inherit { by: heir });
-        conclusion.events.push(rekeyed(record, spis));
+        conclusion.steps.push(Step::Inherit { by: new_spi });
+        conclusion.events.push(rekeyed_event(record, spis));
     }
 }
 
-/// Initiator's and responder's SPI of the IKE SA that the peer's crossing rekey has made.
-pub(super) fn heir_spis(heir: Spi, ctx: &Context<'_>) -> Option<(Spi, Spi)> {
-    ctx.view.record(heir).map(|record| record.spis())
+/// Returns the initiator's and responder's SPI of the IKE SA that the peer's colliding rekey created.
+pub(super) fn new_sa_spis(new_spi: Spi, ctx: &Context<'_>) -> Option<(Spi, Spi)> {
+    ctx.view.record(new_spi).map(|record| record.spis())
 }
 
-/// True while it is not decided whether this IKE SA inherits the children of the one that two rekeys have crossed on.
-pub(super) fn awaits_decision(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+/// Returns true if this IKE SA was created in a rekey collision that is not resolved yet.
+pub(super) fn awaits_collision_result(record: &IkeRecord, ctx: &Context<'_>) -> bool {
     record.children.is_empty()
-        && ctx.view.records().iter().any(|other| crossed_heir(other) == Some(record.spi))
+        && ctx.view.records().iter().any(|other| colliding_ike_sa(other) == Some(record.spi))
 }
 
-pub(super) fn rekeyed(old: &IkeRecord, (new_spi_i, new_spi_r): (Spi, Spi)) -> Event {
+pub(super) fn rekeyed_event(old: &IkeRecord, (new_spi_i, new_spi_r): (Spi, Spi)) -> Event {
     Event::Rekeyed { old: old.into(), new_spi_i, new_spi_r }
 }
 
-/// An IKE SA with the keys that all exchanges for it have come to. `begun_by`: who has asked for it. `None`: it is a child.
+/// Derives the new IKE SA's keys from all its key exchanges. Returns `None` if `half_made` is a Child SA.
 pub(super) fn keyed_ike(
     old: &IkeRecord,
-    begun_by: Side,
-    half_made: &HalfMade,
+    initiator: Side,
+    half_made: &PendingSa,
     ctx: &Context<'_>,
 ) -> Option<IkeRecord> {
     let AgreedSa::Ike { spi, peer_spi, suite } = half_made.sa else { return None };
-    let (spi_i, spi_r) = match begun_by {
+    let (spi_i, spi_r) = match initiator {
         Side::Us => (spi, peer_spi),
         Side::Peer => (peer_spi, spi),
     };
     let before = (old.suite.prf, &old.keys.d);
     let keys = keys::rekeyed(before, suite, &half_made.secrets, half_made.nonces(), spi_i, spi_r);
-    Some(heir(old, begun_by, (spi, peer_spi), suite, keys, ctx))
+    Some(successor_record(old, initiator, (spi, peer_spi), suite, keys, ctx))
 }
 
-/// The record of a new IKE SA in place of `old`, with counters from zero and no children yet (CL-43, IK-13).
+/// Builds the record of the IKE SA that replaces `old`, with message IDs at zero and no Child SAs yet (CL-43, IK-13).
 //= IK-13
 //= IK-63
-fn heir(
+fn successor_record(
     old: &IkeRecord,
     initiator: Side,
     (spi, peer_spi): (Spi, Spi),
@@ -265,9 +280,9 @@ fn heir(
         children: Vec::new(),
         inner_addresses: Vec::new(),
         peer_supports: old.peer_supports,
-        // What was to be proven on the old one is asked on this one, whose message IDs begin anew.
-        mobility: old.mobility.map(|it| Mobility { unproven: it.unproven.map(|_| MessageId(0)), ..it }),
-        // It comes with the children.
+        // A pending return routability check moves to the new SA, whose message IDs start at zero.
+        mobility: old.mobility.map(|it| Mobility { unverified: it.unverified.map(|_| MessageId(0)), ..it }),
+        // The session is inherited together with the Child SAs.
         session: None,
         follow_up: None,
         certified: old.certified.clone(),
@@ -275,25 +290,25 @@ fn heir(
     }
 }
 
-/// The IKE SA of a good answer, without keys.
+/// Returns the IKE SA, without keys, that a valid response accepts.
 //= IK-39
-fn made_of_answer(
+fn sa_from_response(
     record: &IkeRecord,
     rekey: &IkeRekey,
     payloads: &Payloads,
     ctx: &Context<'_>,
-) -> Option<HalfMade> {
+) -> Option<PendingSa> {
     let connection = ctx.gateway.connection(&record.connection)?;
     let answer = payloads.sa()?;
     let accepted = answer.accepted()?;
     let (group, private) = &rekey.private;
-    let (chosen, _) =
-        negotiate::ike_of(connection, answer, Some(*group)).filter(|(chosen, _)| chosen.group == *group)?;
+    let (chosen, _) = negotiate::ike_for_connection(connection, answer, Some(*group))
+        .filter(|(chosen, _)| chosen.group == *group)?;
     let peer_spi = accepted.ike_spi()?;
     let nonce_r = payloads.nonce().filter(|nonce| nonce.fits(chosen.prf))?;
     let ke = payloads.ke().filter(|ke| ke.group.group() == Some(*group))?;
     let shared = PrivateKey::import(*group, private.as_bytes()).ok()?.agree(&ke.data).ok()?;
-    Some(HalfMade {
+    Some(PendingSa {
         sa: AgreedSa::Ike { spi: rekey.new_spi, peer_spi, suite: chosen.into() },
         nonce_i: rekey.nonce.clone(),
         nonce_r: nonce_r.0.clone(),

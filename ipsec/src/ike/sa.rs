@@ -1,7 +1,7 @@
-//! What the engine keeps of an established IKE SA beside its record: the keys ready for use, and the timers.
+//! The engine's in-memory state of an established IKE SA: its cipher contexts and its timers.
 //!
-//! The sealing key owns the IV counter of this epoch. It is built once for each (IKE SA, epoch): from the record
-//! when the endpoint takes it up, or handed over from the half-open SA that has already sealed a reply with it.
+//! The sealing key owns the IV counter of this epoch, so it is built once per (IKE SA, epoch): from the record when the
+//! endpoint loads the SA, or taken over from the half-open SA that has already sealed a reply with it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,45 +14,45 @@ use crate::types::{Epoch, Millis, Revision};
 
 use super::ke_retry::KeRetry;
 use super::timer::Timers;
-use super::{Context, Order};
+use super::{Context, SaCommand};
 
 pub(super) struct Sa {
     pub seal: SealKey,
     pub open: OpenKey,
-    /// `recovery` is in charge of it instead of the timers, and `seal` has random IVs.
+    /// If set, `recovery` drives the SA instead of the timers, and `seal` uses random IVs.
     pub stale: bool,
-    /// A decision is on its way through the log.
+    /// A change for this SA is being committed.
     pub busy: bool,
-    /// What came meanwhile.
+    /// Datagrams that arrived while busy.
     waiting: VecDeque<Datagram>,
-    /// Where packets of the peer came from meanwhile.
+    /// A new path of the peer that the datapath reported while busy.
     pub moved: Option<Path>,
     pub timers: Timers,
-    /// The order that the decision under way carries out, and the revision of the record that it is for.
-    pub begun: Option<(Order, Revision)>,
-    /// The group that the peer wants in rekeys of the IKE SA.
+    /// The command that the pending change executes, and the record revision that it is based on.
+    pub in_flight: Option<(SaCommand, Revision)>,
+    /// The group that the peer requires in rekeys of the IKE SA.
     pub ike_ke: KeRetry,
-    /// The same for each child, by its name in the policy.
+    /// The same for each Child SA, by its name in the policy.
     pub child_ke: BTreeMap<String, KeRetry>,
     next: Millis,
 }
 
 impl Sa {
-    /// `None` when the record's keys do not fit its suite.
+    /// Returns `None` if the record's keys do not fit its suite.
     pub fn new(record: &IkeRecord, epoch: Epoch, ctx: &mut Context<'_>) -> Option<Sa> {
         let (seal, open) = keys(&record.keys, record.suite.protection, record.initiator, epoch, ctx)?;
         let stale = ctx.view.is_stale_ike(record.spi);
-        // The lost history may have had this epoch, too.
+        // The lost history may have used the same epoch.
         let seal = if stale { seal.with_random_ivs(ctx.rng) } else { seal };
         Some(Sa { stale, ..Sa::with_keys(seal, open, record, ctx) })
     }
 
     pub fn with_keys(seal: SealKey, open: OpenKey, record: &IkeRecord, ctx: &mut Context<'_>) -> Sa {
         let timers = Timers::new(record, ctx);
-        let (busy, waiting, moved, begun) = (false, VecDeque::new(), None, None);
+        let (busy, waiting, moved, in_flight) = (false, VecDeque::new(), None, None);
         let (ike_ke, child_ke, next) = (KeRetry::default(), BTreeMap::new(), Millis(0));
         let mut sa =
-            Sa { seal, open, stale: false, busy, waiting, moved, timers, begun, ike_ke, child_ke, next };
+            Sa { seal, open, stale: false, busy, waiting, moved, timers, in_flight, ike_ke, child_ke, next };
         sa.schedule(record, ctx);
         sa
     }
@@ -62,10 +62,10 @@ impl Sa {
         self.schedule(record, ctx);
     }
 
-    /// Something authentic came from the peer.
+    /// Records an authenticated message from the peer.
     //= IK-87
-    pub fn heard(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        self.timers.heard = self.timers.heard.max(ctx.now);
+    pub fn note_activity(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+        self.timers.last_activity = self.timers.last_activity.max(ctx.now);
         self.schedule(record, ctx);
     }
 
@@ -77,8 +77,8 @@ impl Sa {
         if self.stale { Millis(u64::MAX) } else { self.next }
     }
 
-    /// Keeps a message until the decision that is under way has an end. False: there is no room.
-    pub fn keep(&mut self, datagram: &Datagram) -> bool {
+    /// Queues a message until the pending change is resolved. Returns false if the queue is full.
+    pub fn enqueue(&mut self, datagram: &Datagram) -> bool {
         let room = self.waiting.len() < WAITING_PER_IKE_SA;
         if room {
             self.waiting.push_back(datagram.clone());
@@ -86,12 +86,12 @@ impl Sa {
         room
     }
 
-    /// The decision has an end. `came_of_it`: whether anything has, by the revision of the record that it was for; else the
-    /// order that it carried out is given again.
-    pub fn free(&mut self, came_of_it: impl Fn(Revision) -> bool, ctx: &Context<'_>) {
+    /// Clears `busy`. `was_applied` receives the revision that the change was based on; if it returns false, the
+    /// command is retried.
+    pub fn free(&mut self, was_applied: impl Fn(Revision) -> bool, ctx: &Context<'_>) {
         self.busy = false;
-        if let Some((order, _)) = self.begun.take().filter(|(_, before)| !came_of_it(*before)) {
-            self.timers.again(order, ctx.now);
+        if let Some((command, _)) = self.in_flight.take().filter(|(_, before)| !was_applied(*before)) {
+            self.timers.retry(command, ctx.now);
             self.wake();
         }
         if !self.waiting.is_empty() || self.moved.is_some() {
@@ -99,18 +99,18 @@ impl Sa {
         }
     }
 
-    /// The next message that has waited.
+    /// Returns the next queued message.
     pub fn take_waiting(&mut self) -> Option<Datagram> {
         self.waiting.pop_front()
     }
 
-    /// To be looked at in the next round of `timeout`.
+    /// Makes the SA due at the next call of `timeout`.
     pub fn wake(&mut self) {
         self.next = Millis(0);
     }
 }
 
-/// The keys of the two directions, seen from here. IKE messages are few: they use the reference stack (DESIGN 9).
+/// Returns our sealing and opening keys. IKE traffic is light, so it uses the reference cipher implementations.
 pub(super) fn keys(
     keys: &IkeKeys,
     protection: crypto::cipher::Protection,

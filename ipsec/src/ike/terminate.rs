@@ -1,64 +1,69 @@
 //! Terminates IKE SAs on administrator or RADIUS request, session timeout, a configuration change (`unadmitted`), or
 //! when the peer's certificate is revoked, expired or no longer trusted.
 //!
-//! A peer can block our Delete by leaving an earlier request unanswered. So the children are removed at once, and the
+//! A peer can block our Delete by leaving an earlier request unanswered. So the Child SAs are removed at once, and the
 //! Delete follows when the window allows it.
 
-use crypto::certificate::Distrust;
+use crypto::certificate::ChainError;
 
-use crate::limits::DISTRUSTED_AT_ONCE;
-use crate::record::{IkeRecord, Phase, Step, Why};
+use crate::limits::TERMINATE_BATCH_MAX;
+use crate::record::{CloseReason, IkeRecord, Phase, Step};
 
-use super::informational::crossed_heir;
-use super::{Context, Endpoint, Verdict};
+use super::informational::colliding_ike_sa;
+use super::{Action, Context, Endpoint};
 
 impl Endpoint {
-    /// Ends them, a few at a time. True: there may be more.
+    /// Closes up to `TERMINATE_BATCH_MAX` IKE SAs whose certificates are no longer valid. Returns true if there may be
+    /// more.
     //= RV-5
     pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
         let mut ended = 0;
         for (spi, sa) in self.sas.iter_mut().filter(|(_, sa)| sa.timers.close.is_none()) {
-            let Some(why) = ctx.view.record(*spi).and_then(|record| why_it_ends(&record, ctx)) else {
+            let Some(why) = ctx.view.record(*spi).and_then(|record| certificate_failure(&record, ctx)) else {
                 continue;
             };
             sa.timers.close(why);
             sa.wake();
             ended += 1;
-            if ended == DISTRUSTED_AT_ONCE {
+            if ended == TERMINATE_BATCH_MAX {
                 return true;
             }
         }
         false
     }
 
-    /// Of an IKE SA with an unanswered request of ours, which holds back the Delete.
-    pub(super) fn cut_off(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Verdict> {
+    /// Removes the Child SAs of a terminated or expired IKE SA whose Delete is blocked by an outstanding request.
+    pub(super) fn close_while_outstanding(
+        &mut self,
+        record: &IkeRecord,
+        ctx: &Context<'_>,
+    ) -> Option<Action> {
         let sa = self.sas.get_mut(&record.spi)?;
-        let over = || sa.timers.session.is_some_and(|end| end <= ctx.now).then_some(Why::Expired);
+        let over = || sa.timers.session.is_some_and(|end| end <= ctx.now).then_some(CloseReason::Expired);
         let why = sa.timers.close.or_else(over).filter(|_| record.phase == Phase::Established)?;
         sa.busy = true;
-        // The IKE SA that the peer's own rekey has made meanwhile would be left to him.
-        if let Some(heir) = crossed_heir(record).and_then(|heir| self.sas.get_mut(&heir)) {
-            heir.timers.close(why);
-            heir.wake();
+        // Also close the IKE SA created by the peer's simultaneous rekey, or the peer would keep it.
+        if let Some(new_sa) = colliding_ike_sa(record).and_then(|new_sa| self.sas.get_mut(&new_sa)) {
+            new_sa.timers.close(why);
+            new_sa.wake();
         }
-        Some(self.commit(record, closing(record, why), Vec::new(), Vec::new(), ctx))
+        Some(self.commit(record, closing_steps(record, why), Vec::new(), Vec::new(), ctx))
     }
 }
 
-/// What begins the end of an IKE SA.
-pub(super) fn closing(record: &IkeRecord, why: Why) -> Vec<Step> {
+/// Returns the steps that remove all Child SAs and put the IKE SA into `Closing`.
+pub(super) fn closing_steps(record: &IkeRecord, why: CloseReason) -> Vec<Step> {
     let gone = record.children.iter().map(|child| Step::RemoveChild { spi_in: child.spi_in, why });
     gone.chain([Step::SetPhase(Phase::Closing { why })]).collect()
 }
 
-/// Why a peer has to go. `None`: it has come in another way, its connection asks for no certificates now, or all is
-/// well.
-fn why_it_ends(record: &IkeRecord, ctx: &Context<'_>) -> Option<Why> {
+/// Returns why the peer's certificate is no longer acceptable. Returns `None` if it is valid, if the peer did not use
+/// one, or if its connection no longer requires one.
+fn certificate_failure(record: &IkeRecord, ctx: &Context<'_>) -> Option<CloseReason> {
     let path = record.certified.as_ref().filter(|_| record.phase == Phase::Established)?;
-    let authorities = ctx.gateway.connection(&record.connection)?.remote_auth.authorities()?;
-    authorities.still_hold(path, ctx.utc.0 / 1_000).err().map(|distrust| match distrust {
-        Distrust::Revoked => Why::Revoked,
-        _ => Why::Distrusted,
+    let authorities = ctx.gateway.connection(&record.connection)?.remote_auth.trust_store()?;
+    authorities.revalidate(path, ctx.utc.0 / 1_000).err().map(|distrust| match distrust {
+        ChainError::Revoked => CloseReason::Revoked,
+        _ => CloseReason::Distrusted,
     })
 }

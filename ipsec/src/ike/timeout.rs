@@ -1,35 +1,35 @@
-//! What the engine does by itself when a deadline has passed: send again, give up, ask, close.
+//! Timer-driven actions of an IKE SA: retransmission, timeout, liveness checks, rekeys and deletion.
 //!
-//! One thing at a time for each IKE SA, the most final first. The window of our requests is one, so an unanswered
-//! request holds back everything but its own retransmission (IK-16).
+//! Each IKE SA does one thing at a time, closing first. Our request window is one, so an outstanding request blocks all
+//! other requests (IK-16).
 
 use std::sync::Arc;
 
 use crate::limits;
-use crate::record::{ChildPhase, ChildRecord, IkeRecord, Phase, Step, Why};
+use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, Step};
 use crate::types::{ChildSpi, Spi};
 use crate::wire::ExchangeType;
 
-use super::exchange::{Ask, down};
-use super::informational::{delete_children, delete_ike, liveness};
-use super::rekey_ike::awaits_decision;
+use super::exchange::{OutgoingRequest, down_event};
+use super::informational::{delete_children, delete_ike, liveness_request};
+use super::rekey_ike::awaits_collision_result;
 use super::sa::Sa;
-use super::terminate::closing;
-use super::{Context, Endpoint, Event, ExchangeResult, Order, RekeyFailure, Verdict, mobike};
+use super::terminate::closing_steps;
+use super::{Action, Context, Endpoint, Event, ExchangeResult, RekeyFailure, SaCommand, mobike};
 
 impl Endpoint {
-    pub(super) fn due(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Verdict> {
+    pub(super) fn sa_timeout(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Action> {
         if let Some(datagram) = self.sas.get_mut(&spi).and_then(Sa::take_waiting) {
-            let verdict = self.handle(&datagram, ctx);
-            // There may be another one.
+            let action = self.handle(&datagram, ctx);
+            // Another datagram may be queued.
             if let Some(sa) = self.sas.get_mut(&spi) {
                 sa.wake();
             }
-            return Some(verdict);
+            return Some(action);
         }
         let moved = self.sas.get_mut(&spi).and_then(|sa| sa.moved.take());
-        if let Some(verdict) = moved.and_then(|path| self.peer_moved(spi, path, ctx)) {
-            return Some(verdict);
+        if let Some(action) = moved.and_then(|path| self.peer_moved(spi, path, ctx)) {
+            return Some(action);
         }
         let Some(record) = ctx.view.record(spi) else {
             self.sas.remove(&spi);
@@ -37,22 +37,23 @@ impl Endpoint {
             return None;
         };
         if record.outstanding.is_some() {
-            let cut_off = self.cut_off(&record, ctx);
-            return cut_off.or_else(|| self.retransmit(&record, ctx));
+            let closed = self.close_while_outstanding(&record, ctx);
+            return closed.or_else(|| self.retransmit(&record, ctx));
         }
-        let verdict = self.next_request(&record, ctx);
-        if verdict.is_none()
+        let action = self.next_request(&record, ctx);
+        if action.is_none()
             && let Some(sa) = self.sas.get_mut(&spi)
         {
             sa.schedule(&record, ctx);
         }
-        verdict
+        action
     }
 
-    /// The same octets again, with growing patience; at last the peer is taken for gone (RFC 7296, 2.4).
+    /// Retransmits the outstanding request with exponential backoff, and finally declares the peer dead (RFC 7296,
+    /// 2.4).
     //= IK-14
     //= IK-18
-    fn retransmit(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Verdict> {
+    fn retransmit(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
         let outstanding = record.outstanding.as_ref()?;
         let sa = self.sas.get_mut(&record.spi)?;
         let timer = sa.timers.retransmit.as_mut()?;
@@ -62,20 +63,20 @@ impl Endpoint {
         }
         timer.tries += 1;
         //= IK-105
-        let patient = record.mobility.is_some() && record.phase == Phase::Established;
-        let tries = if patient { limits::RETRANSMIT_TRIES_MOBIKE } else { limits::RETRANSMIT_TRIES };
+        let uses_mobike = record.mobility.is_some() && record.phase == Phase::Established;
+        let tries = if uses_mobike { limits::RETRANSMIT_TRIES_MOBIKE } else { limits::RETRANSMIT_TRIES };
         if timer.tries > tries {
             sa.busy = true;
             let why = match record.phase {
                 Phase::Closing { why } => why,
-                _ => Why::PeerSilent,
+                _ => CloseReason::PeerSilent,
             };
             let (exchange, ended) = match record.phase {
                 Phase::Connecting => {
-                    let failure = ("the peer does not answer IKE_AUTH", None);
+                    let failure = ("no response to IKE_AUTH", None);
                     (ExchangeType::IKE_AUTH, self.start_failed(&record.connection, failure, ctx))
                 }
-                _ => (ExchangeType::INFORMATIONAL, down(record, why)),
+                _ => (ExchangeType::INFORMATIONAL, down_event(record, why)),
             };
             let events = vec![Event::Exchange { exchange, result: ExchangeResult::TimedOut }, ended];
             return Some(self.commit(record, vec![Step::Remove { why }], Vec::new(), events, ctx));
@@ -84,12 +85,12 @@ impl Endpoint {
         timer.at = ctx.now.after(timer.wait_ms);
         let tries = timer.tries;
         sa.schedule(record, ctx);
-        let datagrams = mobike::again(record, outstanding);
-        Some(Verdict::Send { datagrams, events: vec![Event::Retransmit { spi: record.spi, tries }] })
+        let datagrams = mobike::retransmissions(record, outstanding);
+        Some(Action::Send { datagrams, events: vec![Event::Retransmit { spi: record.spi, tries }] })
     }
 
-    /// The most urgent request that is due, if any.
-    fn next_request(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Verdict> {
+    /// Starts the most urgent request that is due, if any.
+    fn next_request(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
         let sa = self.sas.get_mut(&record.spi)?;
         let now = ctx.now;
         let passed = |deadline: Option<crate::types::Millis>| deadline.is_some_and(|at| at <= now);
@@ -97,18 +98,18 @@ impl Endpoint {
         let close = match record.phase {
             Phase::Connecting => None,
             Phase::Closing { why } => Some(why),
-            Phase::Replaced { .. } => passed(sa.timers.ike.leftover).then_some(Why::Rekeyed),
+            Phase::Replaced { .. } => passed(sa.timers.ike.leftover).then_some(CloseReason::Rekeyed),
             //= IK-72
             Phase::Established => {
                 let over = passed(sa.timers.ike.expiry) || passed(sa.timers.session);
-                sa.timers.close.or(over.then_some(Why::Expired))
+                sa.timers.close.or(over.then_some(CloseReason::Expired))
             }
         };
         if let Some(why) = close {
-            return self.request_with(record, closing(record, why), delete_ike(), ctx);
+            return self.request_with(record, closing_steps(record, why), delete_ike(), ctx);
         }
         if record.phase != Phase::Established {
-            sa.timers.wishes.clear();
+            sa.timers.commands.clear();
             return None;
         }
         //= KE-7
@@ -116,25 +117,29 @@ impl Endpoint {
             sa.busy = true;
             return Some(self.commit(record, vec![Step::Await(None)], Vec::new(), Vec::new(), ctx));
         }
-        if mobike::wants_proof(record) {
-            return self.request_with(record, Vec::new(), mobike::ask_proof(ctx.rng), ctx);
+        if mobike::needs_routability_check(record) {
+            return self.request_with(record, Vec::new(), mobike::routability_request(ctx.rng), ctx);
         }
-        if let Some(order) = (!sa.timers.wishes.is_empty()).then(|| sa.timers.wishes.remove(0)) {
-            if let Some(verdict) = self.carry_out(record, order, ctx) {
-                return Some(verdict);
+        if let Some(command) = (!sa.timers.commands.is_empty()).then(|| sa.timers.commands.remove(0)) {
+            if let Some(action) = self.execute(record, command, ctx) {
+                return Some(action);
             }
             self.sas.get_mut(&record.spi)?.wake();
             return None;
         }
-        let ending: Vec<(ChildSpi, Why)> = record
+        let ending: Vec<(ChildSpi, CloseReason)> = record
             .children
             .iter()
             .filter_map(|child| {
                 let lifetime = sa.timers.children.get(&child.spi_in)?;
                 match child.phase {
                     ChildPhase::Closing { why } => Some((child.spi_in, why)),
-                    ChildPhase::Replaced => passed(lifetime.leftover).then_some((child.spi_in, Why::Rekeyed)),
-                    ChildPhase::Live => passed(lifetime.expiry).then_some((child.spi_in, Why::Expired)),
+                    ChildPhase::Replaced => {
+                        passed(lifetime.leftover).then_some((child.spi_in, CloseReason::Rekeyed))
+                    }
+                    ChildPhase::Live => {
+                        passed(lifetime.expiry).then_some((child.spi_in, CloseReason::Expired))
+                    }
                 }
             })
             .collect();
@@ -143,7 +148,7 @@ impl Endpoint {
         }
         if passed(sa.timers.ike.rekey) {
             sa.timers.ike.rekey = None;
-            return self.carry_out(record, Order::RekeyIke(record.spi), ctx);
+            return self.execute(record, SaCommand::RekeyIke(record.spi), ctx);
         }
         let stale = record.children.iter().find(|child| {
             child.phase == ChildPhase::Live
@@ -153,74 +158,87 @@ impl Endpoint {
             if let Some(lifetime) = sa.timers.children.get_mut(&child.spi_in) {
                 lifetime.rekey = None;
             }
-            return self.carry_out(record, Order::RekeyChild(record.spi, child.spi_in), ctx);
+            return self.execute(record, SaCommand::RekeyChild(record.spi, child.spi_in), ctx);
         }
-        self.ask_liveness(record, ctx)
+        self.check_liveness(record, ctx)
     }
 
-    /// Any packet of its children proves the peer alive (RFC 7296, 2.4).
+    /// Starts a liveness check if one is due. Inbound traffic on any Child SA counts as liveness (RFC 7296, 2.4).
     //= IK-87
-    fn ask_liveness(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Verdict> {
+    fn check_liveness(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
         let dpd_ms = ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.dpd_ms);
         let sa = self.sas.get_mut(&record.spi)?;
         let packets = record.children.iter().filter_map(|child| ctx.view.last_inbound(child.spi_in)).max();
-        sa.timers.heard = sa.timers.heard.max(packets.unwrap_or_default());
-        if dpd_ms == 0 || sa.timers.heard.after(dpd_ms) > ctx.now {
+        sa.timers.last_activity = sa.timers.last_activity.max(packets.unwrap_or_default());
+        if dpd_ms == 0 || sa.timers.last_activity.after(dpd_ms) > ctx.now {
             return None;
         }
-        sa.timers.heard = ctx.now;
-        self.request_with(record, Vec::new(), liveness(), ctx)
+        sa.timers.last_activity = ctx.now;
+        self.request_with(record, Vec::new(), liveness_request(), ctx)
     }
 
-    fn carry_out(&mut self, record: &Arc<IkeRecord>, order: Order, ctx: &mut Context<'_>) -> Option<Verdict> {
-        let verdict = self.decide(record, order, ctx)?;
-        if matches!(verdict, Verdict::Commit(_)) {
-            self.sas.get_mut(&record.spi)?.begun = Some((order, record.revision));
+    fn execute(
+        &mut self,
+        record: &Arc<IkeRecord>,
+        command: SaCommand,
+        ctx: &mut Context<'_>,
+    ) -> Option<Action> {
+        let action = self.decide_command(record, command, ctx)?;
+        if matches!(action, Action::Commit(_)) {
+            self.sas.get_mut(&record.spi)?.in_flight = Some((command, record.revision));
         }
-        Some(verdict)
+        Some(action)
     }
 
-    fn decide(&mut self, record: &Arc<IkeRecord>, order: Order, ctx: &mut Context<'_>) -> Option<Verdict> {
-        // Would the peer rather not have: it is about to make an SA itself.
-        let makes_one = matches!(order, Order::RekeyIke(_) | Order::RekeyChild(..) | Order::Complete(_));
-        if record.follow_up.is_some() && makes_one {
-            self.sas.get_mut(&record.spi)?.timers.postpone(order, ctx.now);
+    fn decide_command(
+        &mut self,
+        record: &Arc<IkeRecord>,
+        command: SaCommand,
+        ctx: &mut Context<'_>,
+    ) -> Option<Action> {
+        // Do not create an SA while the peer is in the additional key exchanges for one of its own.
+        let creates_sa = matches!(
+            command,
+            SaCommand::RekeyIke(_) | SaCommand::RekeyChild(..) | SaCommand::CreateMissingChildren(_)
+        );
+        if record.follow_up.is_some() && creates_sa {
+            self.sas.get_mut(&record.spi)?.timers.postpone(command, ctx.now);
             return None;
         }
-        match order {
-            Order::Terminate(_) => {
-                self.request_with(record, closing(record, Why::Terminated), delete_ike(), ctx)
+        match command {
+            SaCommand::Terminate(_) => {
+                self.request_with(record, closing_steps(record, CloseReason::Terminated), delete_ike(), ctx)
             }
-            Order::TerminateChild(_, spi_in) => {
+            SaCommand::TerminateChild(_, spi_in) => {
                 record.child(spi_in)?;
-                self.close_children(record, &[(spi_in, Why::Terminated)], ctx)
+                self.close_children(record, &[(spi_in, CloseReason::Terminated)], ctx)
             }
-            Order::RekeyIke(_) => {
-                if awaits_decision(record, ctx) {
-                    self.sas.get_mut(&record.spi)?.timers.postpone(order, ctx.now);
+            SaCommand::RekeyIke(_) => {
+                if awaits_collision_result(record, ctx) {
+                    self.sas.get_mut(&record.spi)?.timers.postpone(command, ctx.now);
                     return None;
                 }
-                let Some(ask) = self.ask_ike_rekey(record, ctx) else {
+                let Some(request) = self.ike_rekey_request(record, ctx) else {
                     return Some(cannot_rekey(record, None));
                 };
-                self.request_with(record, Vec::new(), ask, ctx)
+                self.request_with(record, Vec::new(), request, ctx)
             }
             //= RA-13
-            Order::Limit(_, until) => {
+            SaCommand::SetSessionEnd(_, until) => {
                 record.session.as_ref()?;
                 self.sas.get_mut(&record.spi)?.busy = true;
                 Some(self.commit(record, vec![Step::LimitSession(until)], Vec::new(), Vec::new(), ctx))
             }
-            Order::Complete(_) => {
-                let ask = self.ask_missing_child(record, ctx)?;
-                self.request_with(record, Vec::new(), ask, ctx)
+            SaCommand::CreateMissingChildren(_) => {
+                let request = self.missing_child_request(record, ctx)?;
+                self.request_with(record, Vec::new(), request, ctx)
             }
-            Order::RekeyChild(_, spi_in) => {
+            SaCommand::RekeyChild(_, spi_in) => {
                 let old = record.child(spi_in).filter(|child| child.phase == ChildPhase::Live)?;
-                let Some(ask) = self.ask_child_rekey(record, old, ctx) else {
+                let Some(request) = self.child_rekey_request(record, old, ctx) else {
                     return Some(cannot_rekey(record, Some(old)));
                 };
-                self.request_with(record, Vec::new(), ask, ctx)
+                self.request_with(record, Vec::new(), request, ctx)
             }
         }
     }
@@ -228,27 +246,27 @@ impl Endpoint {
     fn close_children(
         &mut self,
         record: &Arc<IkeRecord>,
-        ending: &[(ChildSpi, Why)],
+        ending: &[(ChildSpi, CloseReason)],
         ctx: &mut Context<'_>,
-    ) -> Option<Verdict> {
-        let phase = |&(spi_in, why): &(ChildSpi, Why)| Step::SetChildPhase {
+    ) -> Option<Action> {
+        let phase = |&(spi_in, why): &(ChildSpi, CloseReason)| Step::SetChildPhase {
             spi_in,
             phase: ChildPhase::Closing { why },
         };
         let steps = ending.iter().map(phase).collect();
-        let ask = delete_children(ending.iter().map(|(spi_in, _)| *spi_in).collect());
-        self.request_with(record, steps, ask, ctx)
+        let request = delete_children(ending.iter().map(|(spi_in, _)| *spi_in).collect());
+        self.request_with(record, steps, request, ctx)
     }
 
-    /// Commits the request, with what it implies; it leaves after the commit.
+    /// Commits the request together with `steps`. The request is sent after the commit.
     fn request_with(
         &mut self,
         record: &Arc<IkeRecord>,
         mut steps: Vec<Step>,
-        ask: Ask,
+        request: OutgoingRequest,
         ctx: &mut Context<'_>,
-    ) -> Option<Verdict> {
-        let (step, datagrams) = self.ask(record, ask)?;
+    ) -> Option<Action> {
+        let (step, datagrams) = self.seal_request(record, request)?;
         steps.push(step);
         self.sas.get_mut(&record.spi)?.busy = true;
         Some(self.commit(record, steps, datagrams, Vec::new(), ctx))
@@ -256,7 +274,7 @@ impl Endpoint {
 }
 
 /// Reports a rekey that we cannot start.
-fn cannot_rekey(record: &IkeRecord, child: Option<&ChildRecord>) -> Verdict {
+fn cannot_rekey(record: &IkeRecord, child: Option<&ChildRecord>) -> Action {
     let events = vec![Event::rekey_failed(record, child, RekeyFailure::NoProposal)];
-    Verdict::Send { datagrams: Vec::new(), events }
+    Action::Send { datagrams: Vec::new(), events }
 }

@@ -1,41 +1,41 @@
-//! When an IKE SA wants attention: one struct of deadlines for each SA, all on the caller's monotonic clock.
+//! The timers of an IKE SA. All deadlines are on the caller's monotonic clock.
 //!
-//! | timer | starts | ends in | source |
+//! | timer | starts at | action | source |
 //! |---|---|---|---|
-//! | retransmit | our request is committed | the same octets again, at last: the peer is gone | RFC 7296, 2.1 |
-//! | proof | the peer says that it has moved | at once: a check whether it hears us there | RFC 4555, 3.7 |
-//! | liveness | the last protected message or packet | an empty INFORMATIONAL | 2.4 |
-//! | rekey (IKE, child) | establishment, less up to 10 % | CREATE_CHILD_SA | 2.8 |
-//! | expiry (IKE, child) | establishment, plus 10 % | Delete | 2.8 |
-//! | both of a client's child behind a NAT | plus up to 5 %, for the client to begin; plus 20 % | as above | 2.8 |
-//! | session | a RADIUS server lets the user in for a time | Delete | RFC 2865, 5.27 |
-//! | follow-up | the peer's SA wants one more key exchange | it is forgotten | RFC 9370, 2.2.4 |
-//! | leftover (IKE, child) | somebody replaced it | our Delete, when the peer's does not come | 2.8 |
+//! | retransmit | commit of our request | retransmit, and finally declare the peer dead | RFC 7296, 2.1 |
+//! | routability | the peer's address update | immediate return routability check | RFC 4555, 3.7 |
+//! | liveness | the last protected message or packet | empty INFORMATIONAL | 2.4 |
+//! | rekey (IKE, Child) | establishment; up to 10 % early | CREATE_CHILD_SA | 2.8 |
+//! | expiry (IKE, Child) | establishment; 10 % late | Delete | 2.8 |
+//! | rekey, expiry (Child SA of a client behind a NAT) | up to 5 % late, so that the client initiates; 20 % late | as above | 2.8 |
+//! | session | RADIUS authorization with a session timeout | Delete | RFC 2865, 5.27 |
+//! | follow-up | the peer's SA needs another key exchange | discard the state | RFC 9370, 2.2.4 |
+//! | leftover (IKE, Child) | replacement by a rekey | our Delete, if the peer sends none | 2.8 |
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::limits;
 use crate::policy::Connection;
-use crate::record::{ChildPhase, ChildRecord, IkeRecord, Phase, Why};
+use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, MessageId, Millis};
 
-use super::{Context, Order, mobike};
+use super::{Context, SaCommand, mobike};
 
 pub(super) struct Timers {
-    /// The last proof of life.
-    pub heard: Millis,
+    /// The last time at which the peer was known to be alive.
+    pub last_activity: Millis,
     pub retransmit: Option<Retransmit>,
     pub ike: Lifetime,
-    /// When the user has to go.
+    /// The end of the user's RADIUS session.
     pub session: Option<Millis>,
-    /// When the peer is no more expected to go on with what it has begun.
+    /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
     pub follow_up: Option<Millis>,
     pub children: BTreeMap<ChildSpi, Lifetime>,
-    /// Orders not carried out yet, in their order.
-    pub wishes: Vec<Order>,
-    pub close: Option<Why>,
-    wants_proof: bool,
+    /// Pending commands, in order.
+    pub commands: Vec<SaCommand>,
+    pub close: Option<CloseReason>,
+    needs_routability_check: bool,
 }
 
 pub(super) struct Retransmit {
@@ -46,7 +46,7 @@ pub(super) struct Retransmit {
     pub tries: u32,
 }
 
-/// Deadlines of an IKE SA or a child; `None`: never.
+/// The deadlines of an IKE SA or a Child SA. `None` means never.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Lifetime {
     pub rekey: Option<Millis>,
@@ -55,16 +55,17 @@ pub(super) struct Lifetime {
 }
 
 impl Lifetime {
-    /// `after_ms` counted from establishment, of which `age_ms` have passed. The jitter keeps SAs that began
-    /// together, or were taken over together, from rekeying together (CL-29). `patient`: the peer is to begin.
+    /// Computes the deadlines for a lifetime of `after_ms`, of which `age_ms` has elapsed. Jitter keeps SAs that were
+    /// created or taken over together from rekeying together (CL-29). `defer_to_peer` delays them so that the peer
+    /// rekeys first.
     //= IK-72
-    fn new(after_ms: u64, age_ms: u64, patient: bool, ctx: &mut Context<'_>) -> Lifetime {
+    fn new(after_ms: u64, age_ms: u64, defer_to_peer: bool, ctx: &mut Context<'_>) -> Lifetime {
         if after_ms == 0 {
             return Lifetime::default();
         }
         let tenth = after_ms / 10;
         let jitter = if tenth == 0 { 0 } else { ctx.rng.u64() % tenth };
-        let (rekey_ms, expiry_ms) = match patient {
+        let (rekey_ms, expiry_ms) = match defer_to_peer {
             true => (after_ms + jitter / 2, after_ms + 2 * tenth),
             false => (after_ms - jitter, after_ms + tenth),
         };
@@ -85,24 +86,24 @@ impl Timers {
         let rekey_ms = ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.rekey_ms);
         let age_ms = ctx.utc.since(record.established_at);
         let mut timers = Timers {
-            heard: ctx.now,
+            last_activity: ctx.now,
             retransmit: None,
             ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
             session: None,
             follow_up: None,
             children: BTreeMap::new(),
-            wishes: Vec::new(),
+            commands: Vec::new(),
             close: None,
-            wants_proof: false,
+            needs_routability_check: false,
         };
         timers.refresh(record, ctx);
         timers
     }
 
-    /// Follows the record: what is new gets its deadlines, what is gone loses them.
+    /// Updates the timers from the record: starts them for new SAs and requests, and drops them for removed ones.
     pub fn refresh(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
-        self.wants_proof = mobike::wants_proof(record);
-        self.follow_request(record, ctx);
+        self.needs_routability_check = mobike::needs_routability_check(record);
+        self.refresh_retransmit(record, ctx);
         let until = record.session.as_ref().and_then(|session| session.until);
         self.session = until
             .filter(|_| record.phase == Phase::Established)
@@ -132,7 +133,7 @@ impl Timers {
         }
     }
 
-    fn follow_request(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+    fn refresh_retransmit(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
         let Some(outstanding) = &record.outstanding else {
             self.retransmit = None;
             return;
@@ -142,7 +143,8 @@ impl Timers {
         if running.is_some_and(|running| running.to == to) {
             return;
         }
-        // Who has moved has not got it, and gets it at once. Who is to go does not gain time by it.
+        // A peer that has moved missed the request, so retransmit at once. A closing SA keeps its count, so moving
+        // gains no time.
         let wait_ms = if running.is_some() { 0 } else { limits::RETRANSMIT_FIRST_MS };
         let at = ctx.now.after(wait_ms);
         let tries = running.filter(|_| record.phase != Phase::Established).map_or(0, |running| running.tries);
@@ -150,71 +152,75 @@ impl Timers {
             Some(Retransmit { message_id, to, at, wait_ms: limits::RETRANSMIT_FIRST_MS, tries });
     }
 
-    pub fn wish(&mut self, order: Order) {
-        if let Order::Terminate(_) = order {
-            self.close(Why::Terminated);
-        } else if !self.wishes.contains(&order) {
-            self.wishes.push(order);
+    pub fn enqueue(&mut self, command: SaCommand) {
+        if let SaCommand::Terminate(_) = command {
+            self.close(CloseReason::Terminated);
+        } else if !self.commands.contains(&command) {
+            self.commands.push(command);
         }
     }
 
-    pub fn has_orders(&self) -> bool {
-        self.close.is_some() || !self.wishes.is_empty()
+    pub fn has_commands(&self) -> bool {
+        self.close.is_some() || !self.commands.is_empty()
     }
 
-    /// True when no exchange is under way in either direction, and no order waits.
+    /// Returns true if no exchange is in progress in either direction and no command is pending.
     pub fn is_idle(&self) -> bool {
-        self.retransmit.is_none() && self.follow_up.is_none() && !self.has_orders()
+        self.retransmit.is_none() && self.follow_up.is_none() && !self.has_commands()
     }
 
-    /// True while our request is outstanding and has not been retransmitted.
+    /// Returns true while our request is outstanding and has not been retransmitted.
     pub fn awaits_first_response(&self) -> bool {
         self.retransmit.as_ref().is_some_and(|retransmit| retransmit.tries == 0)
     }
 
-    /// What was asked for and not begun.
-    pub fn take_orders(&mut self) -> (Option<Why>, Vec<Order>) {
-        (self.close.take(), std::mem::take(&mut self.wishes))
+    /// Removes and returns the pending close reason and commands.
+    pub fn take_commands(&mut self) -> (Option<CloseReason>, Vec<SaCommand>) {
+        (self.close.take(), std::mem::take(&mut self.commands))
     }
 
-    /// A rekey, or a further child, that has to wait a while.
-    pub fn postpone(&mut self, order: Order, now: Millis) {
+    /// Postpones a rekey or the creation of a Child SA.
+    pub fn postpone(&mut self, command: SaCommand, now: Millis) {
         let again = Some(now.after(limits::TEMPORARY_FAILURE_WAIT_MS));
-        match order {
-            Order::RekeyIke(_) => self.ike.rekey = again,
-            Order::RekeyChild(_, child) => {
+        match command {
+            SaCommand::RekeyIke(_) => self.ike.rekey = again,
+            SaCommand::RekeyChild(_, child) => {
                 self.children.get_mut(&child).into_iter().for_each(|lifetime| lifetime.rekey = again);
             }
-            // What a connection wants is looked at all the time.
-            Order::Complete(_) => {}
-            Order::Terminate(_) | Order::TerminateChild(..) | Order::Limit(..) => {}
+            // The initiator checks for missing Child SAs periodically.
+            SaCommand::CreateMissingChildren(_) => {}
+            SaCommand::Terminate(_) | SaCommand::TerminateChild(..) | SaCommand::SetSessionEnd(..) => {}
         }
     }
 
-    /// What could not be committed. A rekey has time.
-    pub fn again(&mut self, order: Order, now: Millis) {
-        match order {
-            Order::RekeyIke(_) | Order::RekeyChild(..) | Order::Complete(_) => self.postpone(order, now),
-            Order::Terminate(_) | Order::TerminateChild(..) | Order::Limit(..) => self.wish(order),
+    /// Retries a command whose change was not committed. Rekeys are postponed, since they are not urgent.
+    pub fn retry(&mut self, command: SaCommand, now: Millis) {
+        match command {
+            SaCommand::RekeyIke(_) | SaCommand::RekeyChild(..) | SaCommand::CreateMissingChildren(_) => {
+                self.postpone(command, now)
+            }
+            SaCommand::Terminate(_) | SaCommand::TerminateChild(..) | SaCommand::SetSessionEnd(..) => {
+                self.enqueue(command)
+            }
         }
     }
 
-    /// The first reason wins.
-    pub fn close(&mut self, why: Why) {
+    /// Schedules the IKE SA for closing. The first reason wins.
+    pub fn close(&mut self, why: CloseReason) {
         self.close.get_or_insert(why);
     }
 
-    /// When something is due. An unanswered request of ours holds back all else: the window is one (IK-16).
+    /// Returns the earliest deadline. An outstanding request blocks all others, because the window is one (IK-16).
     pub fn next(&self, connection: Option<&Connection>) -> Millis {
         if let Some(retransmit) = &self.retransmit {
-            // But not the end of a session.
+            // The session timeout still applies.
             return self.session.map_or(retransmit.at, |end| end.min(retransmit.at));
         }
-        if self.close.is_some() || self.wants_proof || !self.wishes.is_empty() {
+        if self.close.is_some() || self.needs_routability_check || !self.commands.is_empty() {
             return Millis(0);
         }
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
-        let liveness = (dpd_ms > 0).then(|| self.heard.after(dpd_ms));
+        let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms));
         let children = self.children.values().filter_map(Lifetime::next);
         let others = [self.ike.next(), self.session, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
@@ -235,9 +241,8 @@ fn child_lifetime(record: &IkeRecord, child: &ChildRecord, ctx: &mut Context<'_>
         .and_then(|connection| connection.children.iter().find(|policy| policy.name == child.name))
         .map_or(0, |policy| policy.rekey_after_ms);
     let age_ms = ctx.utc.since(child.established_at);
-    // Windows refuses the rekey of a child that it has not begun itself, when there is a NAT in between. Left alone it
-    // begins in time.
+    // Windows behind a NAT refuses a Child SA rekey that it did not initiate, but initiates one in time itself.
     //= IK-81
-    let patient = record.path.peer_behind_nat && !record.inner_addresses.is_empty();
-    Lifetime::new(after_ms, age_ms, patient, ctx)
+    let defer_to_peer = record.path.peer_behind_nat && !record.inner_addresses.is_empty();
+    Lifetime::new(after_ms, age_ms, defer_to_peer, ctx)
 }

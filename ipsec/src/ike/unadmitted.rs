@@ -1,16 +1,16 @@
-//! Deletes the IKE SAs and children that the configuration no longer admits, one every `DELETE_INTERVAL_MS`.
+//! Deletes the IKE SAs and Child SAs that the configuration no longer admits, one every `DELETE_INTERVAL_MS`.
 //!
-//! The packet path has stopped their traffic already (`admission`), so the queue only decides when peers are told.
+//! The datapath has already stopped their traffic (`admission`), so the queue only decides when peers are notified.
 //! An SA is checked again when its turn comes: a rollback in the meantime keeps it.
 
 use std::collections::BTreeSet;
 
 use crate::admission::{self, Deletion};
 use crate::limits::DELETE_INTERVAL_MS;
-use crate::record::{ChildPhase, IkeRecord, Step, Why};
+use crate::record::{ChildPhase, CloseReason, IkeRecord, Step};
 use crate::types::{Millis, Spi};
 
-use super::{Context, Endpoint, Verdict};
+use super::{Action, Context, Endpoint};
 
 /// IKE SAs of one segment that wait for a Delete.
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(super) struct Unadmitted {
 }
 
 impl Unadmitted {
-    /// Queues `record` if the configuration requires a Delete for it or for one of its children.
+    /// Queues `record` if the configuration requires a Delete for it or for one of its Child SAs.
     pub fn review(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
         if deletion(record, ctx).is_some() {
             self.queue.insert(record.spi);
@@ -34,8 +34,8 @@ impl Unadmitted {
 }
 
 impl Endpoint {
-    /// Begins the next Delete if one is due.
-    pub(super) fn delete_unadmitted(&mut self, ctx: &Context<'_>) -> Option<Verdict> {
+    /// Starts the next Delete if one is due.
+    pub(super) fn delete_unadmitted(&mut self, ctx: &Context<'_>) -> Option<Action> {
         while self.unadmitted.next <= ctx.now {
             let spi = self.unadmitted.queue.pop_first()?;
             let sa = self.sas.get_mut(&spi).filter(|sa| sa.timers.close.is_none());
@@ -51,7 +51,7 @@ impl Endpoint {
                     // It stays queued until the record shows the change: the commit may fail.
                     self.unadmitted.queue.insert(spi);
                     if !std::mem::replace(&mut sa.busy, true) {
-                        let phase = ChildPhase::Closing { why: Why::Unconfigured };
+                        let phase = ChildPhase::Closing { why: CloseReason::Unconfigured };
                         let steps = children.into_iter().map(|spi_in| Step::SetChildPhase { spi_in, phase });
                         return Some(self.commit(&record, steps.collect(), Vec::new(), Vec::new(), ctx));
                     }

@@ -1,8 +1,8 @@
-//! Key exchanges besides the first one (RFC 9370): up to seven, each with a transform type of its own.
+//! Additional key exchanges (RFC 9370): up to seven, each with its own transform type.
 
 use crypto::kex::Group;
 
-/// The method of each additional key exchange, ADDKE1 to ADDKE7. No method comes twice (RFC 9370, 2.2.1).
+/// The method of each additional key exchange, ADDKE1 to ADDKE7. Methods must be distinct (RFC 9370, 2.2.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct AdditionalKe([Option<Group>; AdditionalKe::MAX]);
 
@@ -15,7 +15,8 @@ impl AdditionalKe {
         AdditionalKe([Some(group), None, None, None, None, None, None])
     }
 
-    /// The same with one more, ADDKE`number`. `None`: there is no such number, it is taken, or the method is there already.
+    /// Adds `group` as ADDKE`number`. Returns `None` if the number is out of range or in use, or the method is a
+    /// duplicate.
     //= KE-3
     pub fn with(mut self, number: usize, group: Group) -> Option<AdditionalKe> {
         let known = self.groups().any(|known| known == group);
@@ -27,7 +28,7 @@ impl AdditionalKe {
         Some(self)
     }
 
-    /// Numbers and methods, in the order in which they are carried out.
+    /// Iterates over numbers and methods in the order of execution.
     pub fn iter(self) -> impl Iterator<Item = (usize, Group)> {
         (1..).zip(self.0).filter_map(|(number, group)| Some((number, group?)))
     }
@@ -47,13 +48,13 @@ mod tests {
 
     //= test KE-3
     #[test]
-    fn seven_places_and_no_method_twice() {
+    fn with_rejects_invalid_number_and_duplicate_method() {
         let two =
             AdditionalKe::NONE.with(5, Group::MlKem768).and_then(|one| one.with(2, Group::Ecp384)).unwrap();
         assert_eq!(
             two.iter().collect::<Vec<_>>(),
             [(2, Group::Ecp384), (5, Group::MlKem768)],
-            "in their order"
+            "sorted by number"
         );
         for (number, group) in
             [(0, Group::Ecp256), (8, Group::Ecp256), (2, Group::Ecp256), (1, Group::MlKem768)]

@@ -1,4 +1,4 @@
-//! Who somebody is: as IKE carries it, as certificates vouch for it, and as people write it (RFC 7296, 3.5; RFC 4945).
+//! IKE identities: their wire form, their text form, and matching against certificates (RFC 7296, 3.5; RFC 4945).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,8 +28,7 @@ pub enum IdKind {
 pub struct IdPattern(pub String);
 
 impl Identity {
-    /// Reads an identity as people write it: an address, `user@host`, or a name. A leading `@` makes it a name
-    /// even where it looks like something else, as in strongSwan's configuration.
+    /// Parses an address, `user@host`, or a name. A leading `@` forces an FQDN, as in strongSwan's configuration.
     pub fn parse(text: &str) -> Identity {
         if let Some(name) = text.strip_prefix('@') {
             return Identity { kind: IdKind::Fqdn, data: name.as_bytes().to_vec() };
@@ -42,12 +41,12 @@ impl Identity {
         }
     }
 
-    /// The subject of a certificate.
+    /// Returns the subject DN of a certificate.
     pub fn subject_of(certificate: &Certificate) -> Identity {
         Identity { kind: IdKind::Dn, data: certificate.subject.clone() }
     }
 
-    /// Everything that a certificate names its holder, but the names of its key.
+    /// Returns the subject alternative names and the subject of a certificate, but not its key identifiers.
     pub fn all_of(certificate: &Certificate) -> Vec<Identity> {
         let alternative = certificate.names.iter().filter_map(|name| {
             let (kind, data) = match name {
@@ -55,7 +54,7 @@ impl Identity {
                 AlternativeName::Email(name) => (IdKind::Rfc822, name.clone().into_bytes()),
                 AlternativeName::Ip(octets) if octets.len() == 4 => (IdKind::Ipv4, octets.clone()),
                 AlternativeName::Ip(octets) => (IdKind::Ipv6, octets.clone()),
-                // Of a user, and nobody's in IKE.
+                // A user principal name has no IKE identity type.
                 AlternativeName::Principal(_) => return None,
             };
             Some(Identity { kind, data })
@@ -63,8 +62,8 @@ impl Identity {
         alternative.chain([Identity::subject_of(certificate)]).collect()
     }
 
-    /// True when the issuer of a certificate vouches for this identity: as its subject, or as one of its alternative names
-    /// (RFC 4945, 3.1 and 5.1.3.6). A common name alone names nobody.
+    /// Returns true if the certificate binds this identity, as its subject or as a subject alternative name (RFC 4945,
+    /// 3.1 and 5.1.3.6). A common name alone does not match.
     //= IK-46
     pub fn is_named_by(&self, certificate: &Certificate) -> bool {
         let text = |name: &str| name.as_bytes().eq_ignore_ascii_case(&self.data);
@@ -114,15 +113,16 @@ impl IdPattern {
         !self.0.contains('*')
     }
 
-    /// The one identity that it stands for. `None` for a glob, and for the subject of a certificate: its text does not
-    /// tell its octets.
+    /// Returns the identity of an exact pattern. Returns `None` for a glob, and for a DN, whose text does not determine
+    /// its encoding.
     pub fn identity(&self) -> Option<Identity> {
         (self.is_exact() && !self.0.contains('=')).then(|| Identity::parse(&self.0))
     }
 
-    /// True when `id` is of the kind that the pattern is written as: `O=Corp, CN=*`, `*@corp.org`, `#0a1b` for a key,
-    /// `10.1.*`, else a host. Where a certificate vouches, the text alone will not do: an authority that may give no host name
-    /// of `corp.org` is still free to write one into a subject or a key identifier (RFC 5280, 4.2.1.10).
+    /// Returns true if `id` has the type that the pattern's syntax implies: DN for `O=Corp, CN=*`, email for
+    /// `*@corp.org`, key ID for `#0a1b`, address for `10.1.*`, else FQDN. With certificates, matching the text is not
+    /// enough: a CA whose name constraints exclude `corp.org` can still put such a host name into a subject or key
+    /// identifier (RFC 5280, 4.2.1.10).
     pub fn is_of_kind(&self, id: &Identity) -> bool {
         let kind = match self.0.as_str() {
             "*" => id.kind,
@@ -137,13 +137,13 @@ impl IdPattern {
         kind == id.kind
     }
 
-    /// True when the text of `id` fits. Names compare without regard to case (RFC 4945, 3.1).
+    /// Returns true if the text of `id` matches, ignoring case (RFC 4945, 3.1).
     pub fn matches(&self, id: &Identity) -> bool {
         let text = id.to_string().to_ascii_lowercase();
         glob(self.text().to_ascii_lowercase().as_bytes(), text.as_bytes())
     }
 
-    /// True if some identity may match both patterns. Two globs are assumed to overlap.
+    /// Returns true if some identity may match both patterns. Two globs are assumed to overlap.
     pub fn may_overlap(&self, other: &IdPattern) -> bool {
         match (self.is_exact(), other.is_exact()) {
             (true, _) => other.matches(&Identity::parse(&self.0)),
@@ -152,7 +152,7 @@ impl IdPattern {
         }
     }
 
-    /// The pattern without the `@` that marks a name.
+    /// Returns the pattern without the `@` that marks an FQDN.
     pub(super) fn text(&self) -> &str {
         self.0.strip_prefix('@').unwrap_or(&self.0)
     }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn globs() {
+    fn patterns_match_as_case_insensitive_globs() {
         for (pattern, text, fits) in [
             ("*", "anything", true),
             ("*.example.org", "gw.example.org", true),

@@ -1,5 +1,5 @@
-//! The suites that a connection accepts by one word: `modern`, which is the default and serves every client that is set
-//! up today, and `legacy`, for those that nobody has set up.
+//! The named proposal sets: `modern`, the default, for current clients, and `legacy`, for clients whose default
+//! settings offer only weak algorithms.
 
 use crypto::cipher::{Cipher, Integ, Protection};
 use crypto::kex::Group;
@@ -7,7 +7,7 @@ use crypto::prf::Prf;
 
 use super::{AdditionalKe, EspProposal, IkeProposal};
 
-/// Best first (IN-1).
+/// In order of preference (IN-1).
 const MODERN: &[(Cipher, Option<Integ>)] = &[
     (Cipher::AesGcm256, None),
     (Cipher::AesGcm128, None),
@@ -20,7 +20,7 @@ const MODERN: &[(Cipher, Option<Integ>)] = &[
     (Cipher::AesCbc128, Some(Integ::HmacSha512_256)),
 ];
 
-/// With ML-KEM-768 where the peer knows it: what is recorded today is to stay unread.
+/// Returns the `modern` IKE proposals. ML-KEM-768 is preferred, to protect recorded traffic against later decryption.
 //= IN-1
 pub fn modern_ike() -> Vec<IkeProposal> {
     const ADDITIONAL: [AdditionalKe; 2] = [AdditionalKe::first(Group::MlKem768), AdditionalKe::NONE];
@@ -35,13 +35,13 @@ pub fn modern_ike() -> Vec<IkeProposal> {
     ADDITIONAL.into_iter().flat_map(suites).collect()
 }
 
-/// Perfect forward secrecy and ESN as the peer likes.
+/// Returns the `modern` ESP proposals. The peer chooses perfect forward secrecy and ESN.
 pub fn modern_esp() -> Vec<EspProposal> {
-    of_packets(MODERN)
+    esp_proposals(MODERN)
 }
 
-/// What Windows offers when nobody has told it better: no group but the one of 1,024 bits. Others have better groups, and
-/// no hash but SHA-1.
+/// Returns the `legacy` IKE proposals. By default, Windows offers only MODP-1024; some other clients offer better
+/// groups but only SHA-1.
 //= IN-2
 pub fn legacy_ike() -> Vec<IkeProposal> {
     const HASHES: [(Integ, Prf); 3] = [
@@ -59,14 +59,14 @@ pub fn legacy_ike() -> Vec<IkeProposal> {
     suites.filter(IkeProposal::is_legacy).collect()
 }
 
-/// Windows has no other integrity for packets, whatever its group.
+/// Returns the `legacy` ESP proposals. With any group, Windows offers only HMAC-SHA-1 for ESP integrity.
 //= IN-2
 pub fn legacy_esp() -> Vec<EspProposal> {
     let sha1 = Some(Integ::HmacSha1_96);
-    of_packets(&[(Cipher::AesCbc256, sha1), (Cipher::AesCbc128, sha1)])
+    esp_proposals(&[(Cipher::AesCbc256, sha1), (Cipher::AesCbc128, sha1)])
 }
 
-fn of_packets(pairs: &[(Cipher, Option<Integ>)]) -> Vec<EspProposal> {
+fn esp_proposals(pairs: &[(Cipher, Option<Integ>)]) -> Vec<EspProposal> {
     protections(pairs).map(|protection| EspProposal::new(protection, None, None)).collect()
 }
 
@@ -75,13 +75,13 @@ fn protections(pairs: &[(Cipher, Option<Integ>)]) -> impl Iterator<Item = Protec
 }
 
 impl IkeProposal {
-    /// With one key exchange.
+    /// Creates a proposal without additional key exchanges.
     pub fn new(protection: Protection, prf: Prf, group: Group) -> IkeProposal {
         IkeProposal { protection, prf, group, additional: AdditionalKe::NONE }
     }
 
-    /// True when a part of it is there for old clients only: HMAC-SHA-1, or the group of 1,024 bits (RFC 8247, 2.2 to
-    /// 2.4). Taken where the configuration names it, and nothing better is in common.
+    /// Returns true if it uses HMAC-SHA-1 or MODP-1024 (RFC 8247, 2.2 to 2.4). Such a proposal is chosen only if it is
+    /// configured and the two sides share no better one.
     //= IK-30
     pub fn is_legacy(&self) -> bool {
         let mut groups = self.additional.groups().chain([self.group]);
@@ -90,12 +90,12 @@ impl IkeProposal {
 }
 
 impl EspProposal {
-    /// With one key exchange at most.
+    /// Creates a proposal without additional key exchanges.
     pub fn new(protection: Protection, group: Option<Group>, esn: Option<bool>) -> EspProposal {
         EspProposal { protection, group, additional: AdditionalKe::NONE, esn }
     }
 
-    /// The same for packets (RFC 8221, 6).
+    /// Returns true if it uses HMAC-SHA-1 or MODP-1024 (RFC 8221, 6).
     pub fn is_legacy(&self) -> bool {
         let mut groups = self.additional.groups().chain(self.group);
         is_legacy(self.protection) || groups.any(is_legacy_group)
@@ -116,7 +116,7 @@ mod tests {
 
     //= test IN-1
     #[test]
-    fn modern_is_the_list_that_serves_all_clients() {
+    fn modern_lists_expected_suites_without_duplicates() {
         let ike = modern_ike();
         assert_eq!(ike.len(), 2 * 9 * 3 * 6);
         let gcm = Protection::new(Cipher::AesGcm256, None).unwrap();
@@ -127,13 +127,13 @@ mod tests {
         let apple = IkeProposal::new(cbc, prf, Group::Modp2048);
         assert!(ike.contains(&apple));
         assert_eq!(modern_esp().len(), 9);
-        assert!((1..ike.len()).all(|at| !ike[..at].contains(&ike[at])), "none comes twice");
+        assert!((1..ike.len()).all(|at| !ike[..at].contains(&ike[at])), "no duplicates");
     }
 
     //= test IN-2
     //= test IK-30
     #[test]
-    fn what_is_weak_is_in_legacy_alone() {
+    fn weak_algorithms_appear_only_in_legacy() {
         assert!(!modern_ike().iter().any(IkeProposal::is_legacy));
         assert!(!modern_esp().iter().any(EspProposal::is_legacy));
         assert!(legacy_ike().iter().all(IkeProposal::is_legacy) && legacy_ike().len() == 8);

@@ -1,36 +1,36 @@
-//! Who may come in: a message of EAP to the server, and what it says to that (RFC 3579).
+//! EAP over RADIUS: Access-Request and its responses (RFC 3579).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crypto::Secret;
 
-use super::packet::Draft;
-use super::{AUTHENTICATOR_LEN, Caller, Reply, Request, Restrictions, TooLong, attribute, code};
+use super::packet::PacketBuilder;
+use super::{AUTHENTICATOR_LEN, Reply, Request, Restrictions, SessionInfo, TooLong, attribute, code};
 use crate::limits::CLASSES_MAX;
 
-/// Octets of an EAP message of the server, so that it passes every way to the client in one IKE message, whole.
+/// The maximum length of the server's EAP messages, so that each fits in one unfragmented IKE message on any path.
 const EAP_LEN_MAX: u32 = 1_100;
 
-/// Vendor-specific attributes with the key that EAP made (RFC 2548, 2.4.2 and 2.4.3).
+/// The vendor-specific attributes that carry the EAP key (RFC 2548, 2.4.2 and 2.4.3).
 const MICROSOFT: u32 = 311;
 const MPPE_SEND_KEY: u8 = 16;
 const MPPE_RECV_KEY: u8 = 17;
-/// Octets of the MSK: those that methods of old leave out are zero (RFC 3748, 7.10).
+/// The length of the MSK. Shorter keys of older methods are padded with zeros (RFC 3748, 7.10).
 const SESSION_KEY_LEN: usize = 64;
 
-/// One message of EAP from somebody who wants in.
+/// One EAP message from a client, to be sent in an Access-Request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
-    pub caller: Caller,
+    pub session: SessionInfo,
     pub eap: Vec<u8>,
-    /// What the server wants to have back from its last answer.
+    /// The State attribute to echo from the server's last response.
     pub state: Option<Vec<u8>>,
 }
 
-/// What the server says.
+/// The server's response to an Access-Request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
-    /// This message of EAP is for the peer.
+pub enum AccessResponse {
+    /// An EAP message to forward to the peer.
     Challenge {
         eap: Vec<u8>,
         state: Option<Vec<u8>>,
@@ -39,32 +39,32 @@ pub enum Answer {
     Reject,
 }
 
-/// Somebody may come in.
+/// The contents of an Access-Accept.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Accept {
-    /// That the peer has too. `None`: the method makes none.
+    /// The MSK, or `None` if the method derives no key.
     pub key: Option<Secret>,
-    /// Who the server says that it is.
+    /// The user name assigned by the server.
     pub user: Option<Vec<u8>>,
     pub granted: Granted,
     pub restrictions: Restrictions,
 }
 
-/// What an accepted user gets.
+/// The session parameters granted to an accepted user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Granted {
-    /// Inner addresses that the server has chosen.
+    /// The inner addresses assigned by the server.
     pub addresses: Vec<IpAddr>,
-    /// To be repeated in what the server is told of the session.
+    /// The Class attributes, to be echoed in accounting requests.
     pub class: Vec<Vec<u8>>,
-    /// How long the session may last.
-    pub lasts_s: Option<u32>,
-    /// How often the server wants to hear of it.
+    /// The Session-Timeout, in seconds.
+    pub session_timeout_s: Option<u32>,
+    /// The Acct-Interim-Interval, in seconds.
     pub interim_s: Option<u32>,
 }
 
 impl Access {
-    /// `authenticator` must be random, and another for each request.
+    /// Builds the Access-Request. `authenticator` must be random and unique to the request.
     //= RA-1
     pub fn request(
         &self,
@@ -72,24 +72,24 @@ impl Access {
         authenticator: [u8; AUTHENTICATOR_LEN],
         secret: &Secret,
     ) -> Result<Request, TooLong> {
-        let mut draft = Draft::signed(code::ACCESS_REQUEST, identifier, authenticator);
-        self.caller.describe(&mut draft);
-        draft.number(attribute::FRAMED_MTU, EAP_LEN_MAX);
-        draft.put(attribute::STATE, self.state.as_deref().unwrap_or_default());
-        draft.put_long(attribute::EAP_MESSAGE, &self.eap);
-        draft.sign(secret)
+        let mut builder = PacketBuilder::signed(code::ACCESS_REQUEST, identifier, authenticator);
+        self.session.write_attributes(&mut builder);
+        builder.number(attribute::FRAMED_MTU, EAP_LEN_MAX);
+        builder.put(attribute::STATE, self.state.as_deref().unwrap_or_default());
+        builder.put_long(attribute::EAP_MESSAGE, &self.eap);
+        builder.sign(secret)
     }
 }
 
-impl From<&Reply<'_>> for Answer {
-    fn from(reply: &Reply<'_>) -> Answer {
+impl From<&Reply<'_>> for AccessResponse {
+    fn from(reply: &Reply<'_>) -> AccessResponse {
         match reply.code {
-            code::ACCESS_ACCEPT => Answer::Accept(Box::new(reply.into())),
-            code::ACCESS_CHALLENGE => Answer::Challenge {
+            code::ACCESS_ACCEPT => AccessResponse::Accept(Box::new(reply.into())),
+            code::ACCESS_CHALLENGE => AccessResponse::Challenge {
                 eap: reply.values(attribute::EAP_MESSAGE).collect::<Vec<_>>().concat(),
                 state: reply.values(attribute::STATE).next().map(<[u8]>::to_vec),
             },
-            _ => Answer::Reject,
+            _ => AccessResponse::Reject,
         }
     }
 }
@@ -110,7 +110,7 @@ impl From<&Reply<'_>> for Accept {
             granted: Granted {
                 addresses: v4.take(1).chain(v6.take(1)).collect(),
                 class: reply.values(attribute::CLASS).take(CLASSES_MAX).map(<[u8]>::to_vec).collect(),
-                lasts_s: reply.number(attribute::SESSION_TIMEOUT),
+                session_timeout_s: reply.number(attribute::SESSION_TIMEOUT),
                 interim_s: reply.number(attribute::ACCT_INTERIM_INTERVAL),
             },
             restrictions: reply.into(),
@@ -118,11 +118,11 @@ impl From<&Reply<'_>> for Accept {
     }
 }
 
-/// The MSK: what the server receives with comes first (RFC 5216, 2.3).
+/// Returns the MSK: the server's receive key, then its send key (RFC 5216, 2.3).
 //= RA-4
 fn session_key(reply: &Reply<'_>) -> Option<Secret> {
-    let receive = reply.hidden(MICROSOFT, MPPE_RECV_KEY)?;
-    let send = reply.hidden(MICROSOFT, MPPE_SEND_KEY)?;
+    let receive = reply.decrypt_vendor_attribute(MICROSOFT, MPPE_RECV_KEY)?;
+    let send = reply.decrypt_vendor_attribute(MICROSOFT, MPPE_SEND_KEY)?;
     let length = receive.len() + send.len();
     if receive.is_empty() || send.is_empty() {
         return None;

@@ -1,36 +1,36 @@
-//! What a server is told of a session: its beginning, how it goes, its end (RFC 2866; RFC 2869, 5).
+//! RADIUS accounting requests: Start, Interim-Update and Stop (RFC 2866; RFC 2869, 5).
 
 use std::net::IpAddr;
 
 use crypto::Secret;
 
-use super::packet::Draft;
-use super::{Caller, Request, TooLong, attribute, code};
-use crate::record::Why;
+use super::packet::PacketBuilder;
+use super::{Request, SessionInfo, TooLong, attribute, code};
+use crate::record::CloseReason;
 
-/// Who has let the user in (RFC 2866, 5.6).
+/// The Acct-Authentic value for RADIUS (RFC 2866, 5.6).
 const BY_RADIUS: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accounting {
-    pub moment: Moment,
-    pub caller: Caller,
-    /// As the server has said when it let the user in.
+    pub status: StatusType,
+    pub session: SessionInfo,
+    /// The Class attributes from the Access-Accept.
     pub class: Vec<Vec<u8>>,
     pub addresses: Vec<IpAddr>,
-    pub lasted_s: u32,
+    pub session_time_s: u32,
     pub usage: Usage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum StatusType {
     Start,
     Interim,
-    /// Why, where that is known.
-    Stop(Option<Why>),
+    /// The session ended, for this reason if known.
+    Stop(Option<CloseReason>),
 }
 
-/// What has passed in the tunnel: `in` comes from the client.
+/// The tunnel's traffic counters. `in` is from the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub packets_in: u64,
@@ -40,60 +40,60 @@ pub struct Usage {
 }
 
 impl Accounting {
-    /// `late_s`: how long ago it was so.
+    /// Builds the Accounting-Request. `delay_s` is the age of the event, sent as Acct-Delay-Time.
     //= RA-7
-    pub fn request(&self, identifier: u8, late_s: u32, secret: &Secret) -> Result<Request, TooLong> {
-        let mut draft = Draft::new(code::ACCOUNTING_REQUEST, identifier);
-        draft.number(attribute::ACCT_STATUS_TYPE, self.moment.status());
-        self.caller.describe(&mut draft);
+    pub fn request(&self, identifier: u8, delay_s: u32, secret: &Secret) -> Result<Request, TooLong> {
+        let mut builder = PacketBuilder::new(code::ACCOUNTING_REQUEST, identifier);
+        builder.number(attribute::ACCT_STATUS_TYPE, self.status.code());
+        self.session.write_attributes(&mut builder);
         for address in &self.addresses {
             match address {
-                IpAddr::V4(ip) => draft.put(attribute::FRAMED_IP_ADDRESS, &ip.octets()),
-                IpAddr::V6(ip) => draft.put(attribute::FRAMED_IPV6_ADDRESS, &ip.octets()),
+                IpAddr::V4(ip) => builder.put(attribute::FRAMED_IP_ADDRESS, &ip.octets()),
+                IpAddr::V6(ip) => builder.put(attribute::FRAMED_IPV6_ADDRESS, &ip.octets()),
             }
         }
-        self.class.iter().for_each(|class| draft.put(attribute::CLASS, class));
-        draft.number(attribute::ACCT_AUTHENTIC, BY_RADIUS);
-        draft.number(attribute::ACCT_DELAY_TIME, late_s);
-        if self.moment != Moment::Start {
-            self.tell_usage(&mut draft);
+        self.class.iter().for_each(|class| builder.put(attribute::CLASS, class));
+        builder.number(attribute::ACCT_AUTHENTIC, BY_RADIUS);
+        builder.number(attribute::ACCT_DELAY_TIME, delay_s);
+        if self.status != StatusType::Start {
+            self.write_usage(&mut builder);
         }
-        if let Moment::Stop(Some(why)) = self.moment {
-            draft.number(attribute::ACCT_TERMINATE_CAUSE, cause(why));
+        if let StatusType::Stop(Some(why)) = self.status {
+            builder.number(attribute::ACCT_TERMINATE_CAUSE, cause(why));
         }
-        draft.seal(secret)
+        builder.seal(secret)
     }
 
-    fn tell_usage(&self, draft: &mut Draft) {
+    fn write_usage(&self, builder: &mut PacketBuilder) {
         let Usage { packets_in, octets_in, packets_out, octets_out } = self.usage;
-        draft.number(attribute::ACCT_SESSION_TIME, self.lasted_s);
+        builder.number(attribute::ACCT_SESSION_TIME, self.session_time_s);
         for (octets, low, high) in [
             (octets_in, attribute::ACCT_INPUT_OCTETS, attribute::ACCT_INPUT_GIGAWORDS),
             (octets_out, attribute::ACCT_OUTPUT_OCTETS, attribute::ACCT_OUTPUT_GIGAWORDS),
         ] {
-            draft.number(low, octets as u32);
-            draft.number(high, (octets >> 32) as u32);
+            builder.number(low, octets as u32);
+            builder.number(high, (octets >> 32) as u32);
         }
-        // Nobody has thought of more than four billion.
+        // Packet counters have no gigaword attributes, so they saturate.
         let packets = |packets: u64| u32::try_from(packets).unwrap_or(u32::MAX);
-        draft.number(attribute::ACCT_INPUT_PACKETS, packets(packets_in));
-        draft.number(attribute::ACCT_OUTPUT_PACKETS, packets(packets_out));
+        builder.number(attribute::ACCT_INPUT_PACKETS, packets(packets_in));
+        builder.number(attribute::ACCT_OUTPUT_PACKETS, packets(packets_out));
     }
 }
 
-impl Moment {
+impl StatusType {
     /// RFC 2866, 5.1.
-    fn status(self) -> u32 {
+    fn code(self) -> u32 {
         match self {
-            Moment::Start => 1,
-            Moment::Stop(_) => 2,
-            Moment::Interim => 3,
+            StatusType::Start => 1,
+            StatusType::Stop(_) => 2,
+            StatusType::Interim => 3,
         }
     }
 }
 
 /// RFC 2866, 5.10.
-fn cause(why: Why) -> u32 {
+fn cause(why: CloseReason) -> u32 {
     const USER_REQUEST: u32 = 1;
     const LOST_CARRIER: u32 = 2;
     const SESSION_TIMEOUT: u32 = 5;
@@ -102,13 +102,13 @@ fn cause(why: Why) -> u32 {
     const NAS_REQUEST: u32 = 10;
     const PORT_PREEMPTED: u32 = 13;
     match why {
-        Why::PeerDeleted | Why::Rekeyed => USER_REQUEST,
-        Why::PeerSilent => LOST_CARRIER,
-        Why::Expired => SESSION_TIMEOUT,
-        Why::Terminated => ADMIN_RESET,
-        // No user has a connection that we have begun.
-        Why::Misbehaved | Why::Refused | Why::NotAuthentic => PORT_ERROR,
-        Why::Unconfigured | Why::Revoked | Why::Distrusted => NAS_REQUEST,
-        Why::Superseded => PORT_PREEMPTED,
+        CloseReason::PeerDeleted | CloseReason::Rekeyed => USER_REQUEST,
+        CloseReason::PeerSilent => LOST_CARRIER,
+        CloseReason::Expired => SESSION_TIMEOUT,
+        CloseReason::Terminated => ADMIN_RESET,
+        // The last two apply only to locally initiated connections, which have no RADIUS session.
+        CloseReason::Misbehaved | CloseReason::Refused | CloseReason::NotAuthentic => PORT_ERROR,
+        CloseReason::Unconfigured | CloseReason::Revoked | CloseReason::Distrusted => NAS_REQUEST,
+        CloseReason::Superseded => PORT_PREEMPTED,
     }
 }

@@ -1,57 +1,57 @@
-//! What a server wants of sessions that it has let in: their end, or another one than it has said (RFC 5176).
+//! Dynamic authorization: Disconnect-Request and CoA-Request, which end a session or change its timeout (RFC 5176).
 //!
 //! ```text
-//!   datagram ─> Demand::open ─┬─ Stray: dropped, and nobody is answered
-//!                             └─ Demand ── order: Ok(Order) or Err(Cause) ──> answer(Ok(()) | Err(Cause)) ─> octets
+//!   datagram ─> DynamicRequest::open ─┬─ DiscardReason: dropped silently
+//!                                     └─ command: Ok(DynamicCommand) | Err(Cause) ─> respond(result) ─> octets
 //! ```
 //!
-//! Every attribute counts: with one that is not understood nothing is done, and the server is told so. What names a session
-//! is only compared, and all of it must fit.
+//! Every attribute is mandatory: a request with an unsupported one has no effect and gets a NAK. Identification
+//! attributes are only compared, and all of them must match.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crypto::Secret;
 
-use super::packet::{Demanded, Draft, demand};
+use super::packet::{PacketBuilder, RawRequest, open_request};
 use super::restrictions::vendor_restrictions;
-use super::{AUTHENTICATOR_LEN, Attribute, Stray, TooLong, attribute, code};
+use super::{AUTHENTICATOR_LEN, Attribute, DiscardReason, TooLong, attribute, code};
 use crate::record::{IkeRecord, Session};
 use crate::types::Millis;
 
-/// A request of a server, proved by the secret.
+/// An authenticated Disconnect-Request or CoA-Request.
 #[derive(Debug)]
-pub struct Demand {
+pub struct DynamicRequest {
     secret: Secret,
     code: u8,
     identifier: u8,
     authenticator: [u8; AUTHENTICATOR_LEN],
-    /// Attributes that go back as they came.
-    back: Vec<(u8, Vec<u8>)>,
-    /// When it was made, in UTC, where it says so.
+    /// The attributes to echo in the response.
+    echoed: Vec<(u8, Vec<u8>)>,
+    /// The Event-Timestamp (UTC), if present.
     pub at: Option<Millis>,
-    pub order: Result<Order, Cause>,
-    /// The attributes that are neither supported nor ignored. If there are any, `order` is an error.
+    pub command: Result<DynamicCommand, Cause>,
+    /// The attributes that are neither supported nor ignored. If there are any, `command` is an error.
     pub unsupported: Vec<Attribute>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
-    pub wish: Wish,
-    pub of: Named,
+pub struct DynamicCommand {
+    pub action: DynamicAction,
+    pub sessions: SessionFilter,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
-    /// The sessions end.
+pub enum DynamicAction {
+    /// Ends the sessions.
     Disconnect,
-    /// They end in so many seconds (RFC 2865, 5.27).
-    Last(u32),
+    /// Ends the sessions after this many seconds (RFC 2865, 5.27).
+    SetTimeout(u32),
 }
 
-/// What names sessions, and the gateway; whatever is not there fits all.
+/// The attributes that identify the sessions and the gateway. An absent attribute matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Named {
-    /// Its Acct-Session-Id, which no other session ever has.
+pub struct SessionFilter {
+    /// The Acct-Session-Id, which is unique across all sessions.
     pub session: Option<Vec<u8>>,
     pub user: Option<Vec<u8>>,
     pub addresses: Vec<IpAddr>,
@@ -61,7 +61,7 @@ pub struct Named {
     pub gateway_addresses: Vec<IpAddr>,
 }
 
-/// Why a server does not get what it wants (RFC 5176, 3.5).
+/// The Error-Cause of a NAK (RFC 5176, 3.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Cause {
@@ -72,111 +72,115 @@ pub enum Cause {
     UnsupportedService = 405,
     InvalidValue = 407,
     SessionNotFound = 503,
-    /// Only a Disconnect-Request is answered so.
+    /// Only in response to a Disconnect-Request.
     SessionNotRemovable = 504,
     ResourcesUnavailable = 506,
 }
 
-impl Demand {
-    /// An error: whoever has sent it does not know the secret, or it is no such request.
+impl DynamicRequest {
+    /// Authenticates and parses a request. Fails if it is forged, malformed or of another type.
     //= RA-12
-    pub fn open(datagram: &[u8], secret: &Secret) -> Result<Demand, Stray> {
-        Demand::open_ignoring(datagram, secret, &[])
+    pub fn open(datagram: &[u8], secret: &Secret) -> Result<DynamicRequest, DiscardReason> {
+        DynamicRequest::open_ignoring(datagram, secret, &[])
     }
 
-    /// Like [`Demand::open`], but skips the `ignored` attributes unless they are supported.
-    pub fn open_ignoring(datagram: &[u8], secret: &Secret, ignored: &[Attribute]) -> Result<Demand, Stray> {
-        let demanded = demand(datagram, secret)?;
-        let Demanded { code, identifier, authenticator, attributes } = &demanded;
+    /// Like `open`, but skips the `ignored` attributes unless they are supported.
+    pub fn open_ignoring(
+        datagram: &[u8],
+        secret: &Secret,
+        ignored: &[Attribute],
+    ) -> Result<DynamicRequest, DiscardReason> {
+        let raw = open_request(datagram, secret)?;
+        let RawRequest { code, identifier, authenticator, attributes } = &raw;
         if ![code::DISCONNECT_REQUEST, code::COA_REQUEST].contains(code) {
-            return Err(Stray::Malformed);
+            return Err(DiscardReason::Malformed);
         }
         let made_at = attributes.iter().find(|(kind, _)| *kind == attribute::EVENT_TIMESTAMP);
-        let seconds = made_at.map(|(_, value)| number(value).ok_or(Stray::Malformed)).transpose()?;
-        let goes_back = |kind: &u8| [attribute::PROXY_STATE, attribute::STATE].contains(kind);
-        let back = attributes.iter().filter(|(kind, _)| goes_back(kind));
-        let (order, unsupported) = Order::read(*code, attributes, ignored);
-        Ok(Demand {
+        let seconds = made_at.map(|(_, value)| number(value).ok_or(DiscardReason::Malformed)).transpose()?;
+        let is_echoed = |kind: &u8| [attribute::PROXY_STATE, attribute::STATE].contains(kind);
+        let echoed = attributes.iter().filter(|(kind, _)| is_echoed(kind));
+        let (command, unsupported) = DynamicCommand::read(*code, attributes, ignored);
+        Ok(DynamicRequest {
             secret: secret.clone(),
             code: *code,
             identifier: *identifier,
             authenticator: *authenticator,
-            back: back.map(|&(kind, value)| (kind, value.to_vec())).collect(),
+            echoed: echoed.map(|&(kind, value)| (kind, value.to_vec())).collect(),
             at: seconds.map(|seconds| Millis(u64::from(seconds) * 1_000)),
-            order,
+            command,
             unsupported,
         })
     }
 
-    /// The same for each copy of the request, and for no other one.
+    /// Returns the Request Authenticator, which identifies retransmissions of this request.
     pub fn authenticator(&self) -> [u8; AUTHENTICATOR_LEN] {
         self.authenticator
     }
 
-    /// What the server is told of how it went.
+    /// Builds the ACK or NAK for `result`.
     //= RA-14
-    pub fn answer(&self, done: Result<(), Cause>) -> Result<Vec<u8>, TooLong> {
-        let code = match (self.code, done) {
+    pub fn respond(&self, result: Result<(), Cause>) -> Result<Vec<u8>, TooLong> {
+        let code = match (self.code, result) {
             (code::DISCONNECT_REQUEST, Ok(())) => code::DISCONNECT_ACK,
             (code::DISCONNECT_REQUEST, Err(_)) => code::DISCONNECT_NAK,
             (_, Ok(())) => code::COA_ACK,
             (_, Err(_)) => code::COA_NAK,
         };
-        let mut draft = Draft::signed(code, self.identifier, self.authenticator);
-        self.back.iter().for_each(|(kind, value)| draft.put(*kind, value));
-        if let Err(cause) = done {
-            draft.number(attribute::ERROR_CAUSE, cause as u32);
+        let mut builder = PacketBuilder::signed(code, self.identifier, self.authenticator);
+        self.echoed.iter().for_each(|(kind, value)| builder.put(*kind, value));
+        if let Err(cause) = result {
+            builder.number(attribute::ERROR_CAUSE, cause as u32);
         }
-        draft.answer(&self.secret)
+        builder.finish_response(&self.secret)
     }
 }
 
-impl Order {
-    /// Returns the order, and the unsupported attributes that made it an error.
+impl DynamicCommand {
+    /// Returns the command, and the unsupported attributes that made it an error.
     //= RA-13
     fn read(
         code: u8,
         attributes: &[(u8, &[u8])],
         ignored: &[Attribute],
-    ) -> (Result<Order, Cause>, Vec<Attribute>) {
+    ) -> (Result<DynamicCommand, Cause>, Vec<Attribute>) {
         let mut unsupported = Vec::new();
-        let order = Order::read_supported(code, attributes, &mut unsupported);
+        let command = DynamicCommand::read_supported(code, attributes, &mut unsupported);
         unsupported.retain(|attribute| !ignored.contains(attribute));
-        let order = match unsupported.first() {
-            None => order,
+        let command = match unsupported.first() {
+            None => command,
             Some(Attribute::Standard(attribute::SERVICE_TYPE)) => Err(Cause::UnsupportedService),
             Some(_) => Err(Cause::UnsupportedAttribute),
         };
-        (order, unsupported)
+        (command, unsupported)
     }
 
     fn read_supported(
         code: u8,
         attributes: &[(u8, &[u8])],
         unsupported: &mut Vec<Attribute>,
-    ) -> Result<Order, Cause> {
-        let (mut of, mut lasts) = (Named::default(), None);
+    ) -> Result<DynamicCommand, Cause> {
+        let (mut sessions, mut session_timeout) = (SessionFilter::default(), None);
         let disconnects = code == code::DISCONNECT_REQUEST;
         for &(kind, value) in attributes {
             match kind {
-                attribute::ACCT_SESSION_ID => once(&mut of.session, value)?,
-                attribute::USER_NAME => once(&mut of.user, value)?,
-                attribute::CALLING_STATION_ID => once(&mut of.calling, value)?,
-                attribute::CALLED_STATION_ID => once(&mut of.called, value)?,
-                attribute::NAS_IDENTIFIER => once(&mut of.gateway, value)?,
+                attribute::ACCT_SESSION_ID => set_once(&mut sessions.session, value)?,
+                attribute::USER_NAME => set_once(&mut sessions.user, value)?,
+                attribute::CALLING_STATION_ID => set_once(&mut sessions.calling, value)?,
+                attribute::CALLED_STATION_ID => set_once(&mut sessions.called, value)?,
+                attribute::NAS_IDENTIFIER => set_once(&mut sessions.gateway, value)?,
                 attribute::FRAMED_IP_ADDRESS | attribute::FRAMED_IPV6_ADDRESS => {
-                    of.addresses.push(address(value)?);
+                    sessions.addresses.push(address(value)?);
                 }
                 attribute::NAS_IP_ADDRESS | attribute::NAS_IPV6_ADDRESS => {
-                    of.gateway_addresses.push(address(value)?);
+                    sessions.gateway_addresses.push(address(value)?);
                 }
                 attribute::SESSION_TIMEOUT if !disconnects => {
                     let seconds = number(value).ok_or(Cause::InvalidValue)?;
-                    if lasts.replace(seconds).is_some() {
+                    if session_timeout.replace(seconds).is_some() {
                         return Err(Cause::InvalidRequest);
                     }
                 }
-                // They say something of the request and nothing of the session, or were looked at before.
+                // These describe the request rather than the session, or were processed earlier.
                 attribute::EVENT_TIMESTAMP
                 | attribute::MESSAGE_AUTHENTICATOR
                 | attribute::PROXY_STATE
@@ -190,23 +194,27 @@ impl Order {
                 _ => unsupported.push(Attribute::Standard(kind)),
             }
         }
-        let wish = if disconnects { Some(Wish::Disconnect) } else { lasts.map(Wish::Last) };
-        match wish {
-            Some(wish) if of.names_somebody() => Ok(Order { wish, of }),
+        let action = if disconnects {
+            Some(DynamicAction::Disconnect)
+        } else {
+            session_timeout.map(DynamicAction::SetTimeout)
+        };
+        match action {
+            Some(action) if sessions.identifies_session() => Ok(DynamicCommand { action, sessions }),
             _ => Err(Cause::MissingAttribute),
         }
     }
 }
 
-impl Named {
-    fn names_somebody(&self) -> bool {
-        let Named { session, user, addresses, calling, .. } = self;
+impl SessionFilter {
+    fn identifies_session(&self) -> bool {
+        let SessionFilter { session, user, addresses, calling, .. } = self;
         session.is_some() || user.is_some() || calling.is_some() || !addresses.is_empty()
     }
 
-    /// Whether this session is meant, by what the server was told of it.
+    /// Returns whether the session matches all attributes, compared with the values reported to the server.
     //= RA-13
-    pub fn fits(&self, record: &IkeRecord, session: &Session) -> bool {
+    pub fn matches(&self, record: &IkeRecord, session: &Session) -> bool {
         let fits = |wanted: &Option<Vec<u8>>, is: &[u8]| {
             wanted.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(is))
         };
@@ -220,8 +228,8 @@ impl Named {
     }
 }
 
-/// Two of them name two different things, or one thing twice.
-fn once(place: &mut Option<Vec<u8>>, value: &[u8]) -> Result<(), Cause> {
+/// Stores an attribute that may appear only once.
+fn set_once(place: &mut Option<Vec<u8>>, value: &[u8]) -> Result<(), Cause> {
     match place.replace(value.to_vec()) {
         None => Ok(()),
         Some(_) => Err(Cause::InvalidRequest),
@@ -247,7 +255,7 @@ mod tests {
     const CHANGE: u8 = code::COA_REQUEST;
 
     #[test]
-    fn every_attribute_counts() {
+    fn request_attributes_are_validated() {
         let id = (attribute::ACCT_SESSION_ID, &b"0700000012345678"[..]);
         let (user, timeout) =
             ((attribute::USER_NAME, &b"anna"[..]), (attribute::SESSION_TIMEOUT, &[0, 0, 1, 0][..]));
@@ -257,15 +265,15 @@ mod tests {
             ((attribute::NAS_IDENTIFIER, &b"gw"[..]), (attribute::SESSION_TIMEOUT, &[1][..]));
         let odd = (attribute::FRAMED_IP_ADDRESS, &[10, 99, 0][..]);
         for (code, attributes, expected) in [
-            (DISCONNECT, vec![id], Ok(Wish::Disconnect)),
-            (DISCONNECT, vec![user, class, stamp], Ok(Wish::Disconnect)),
+            (DISCONNECT, vec![id], Ok(DynamicAction::Disconnect)),
+            (DISCONNECT, vec![user, class, stamp], Ok(DynamicAction::Disconnect)),
             (DISCONNECT, vec![], Err(Cause::MissingAttribute)),
             (DISCONNECT, vec![gateway], Err(Cause::MissingAttribute)),
             (DISCONNECT, vec![id, timeout], Err(Cause::UnsupportedAttribute)),
             (DISCONNECT, vec![id, filter], Err(Cause::UnsupportedAttribute)),
             (DISCONNECT, vec![user, user], Err(Cause::InvalidRequest)),
             (DISCONNECT, vec![odd], Err(Cause::InvalidValue)),
-            (CHANGE, vec![id, timeout], Ok(Wish::Last(256))),
+            (CHANGE, vec![id, timeout], Ok(DynamicAction::SetTimeout(256))),
             (CHANGE, vec![id], Err(Cause::MissingAttribute)),
             (CHANGE, vec![timeout], Err(Cause::MissingAttribute)),
             (CHANGE, vec![id, timeout, timeout], Err(Cause::InvalidRequest)),
@@ -275,7 +283,7 @@ mod tests {
             (CHANGE, vec![id, service], Err(Cause::UnsupportedService)),
         ] {
             assert_eq!(
-                Order::read(code, &attributes, &[]).0.map(|order| order.wish),
+                DynamicCommand::read(code, &attributes, &[]).0.map(|command| command.action),
                 expected,
                 "{attributes:?}"
             );
@@ -288,22 +296,25 @@ mod tests {
             ["Filter-Id", "Framed-IP-Address", "Cisco-AVPair"].map(|it| Attribute::parse(it).unwrap());
         let (address, timeout) = ((8, &[10, 99, 0, 2][..]), (27, &[0, 0, 1, 0][..]));
         let (filter, rule, cisco) = ((11, &b"x"[..]), (92, &b"x"[..]), (26, &[0, 0, 0, 9, 1, 3, b'x'][..]));
-        let order = Order::read(CHANGE, &[address, filter, cisco, timeout], &ignored).0.unwrap();
-        assert_eq!((order.wish, order.of.addresses.len()), (Wish::Last(256), 1));
-        assert_eq!(Order::read(CHANGE, &[address, filter], &ignored).0, Err(Cause::MissingAttribute));
+        let command = DynamicCommand::read(CHANGE, &[address, filter, cisco, timeout], &ignored).0.unwrap();
+        assert_eq!((command.action, command.sessions.addresses.len()), (DynamicAction::SetTimeout(256), 1));
         assert_eq!(
-            Order::read(CHANGE, &[address, filter, rule, timeout], &ignored),
+            DynamicCommand::read(CHANGE, &[address, filter], &ignored).0,
+            Err(Cause::MissingAttribute)
+        );
+        assert_eq!(
+            DynamicCommand::read(CHANGE, &[address, filter, rule, timeout], &ignored),
             (Err(Cause::UnsupportedAttribute), vec![Attribute::Standard(92)])
         );
     }
 
     //= test RA-13
     #[test]
-    fn all_that_names_a_session_must_fit() {
+    fn all_identification_attributes_must_match() {
         let (record, session) = (samples::record(7), samples::session());
         let some = |text: &str| Some(text.as_bytes().to_vec());
         let ip = |text: &str| vec![text.parse().unwrap()];
-        let whole = Named {
+        let whole = SessionFilter {
             session: some("0700000012345678"),
             user: some("anna"),
             addresses: ip("10.99.0.2"),
@@ -312,17 +323,17 @@ mod tests {
             gateway: some("gw.example.org"),
             gateway_addresses: ip("192.0.2.1"),
         };
-        assert!(whole.fits(&record, &session) && Named::default().fits(&record, &session));
+        assert!(whole.matches(&record, &session) && SessionFilter::default().matches(&record, &session));
         let others = [
-            Named { session: some("0700000012345679"), ..whole.clone() },
-            Named { user: some("Anna"), ..whole.clone() },
-            Named { addresses: ip("10.99.0.3"), ..whole.clone() },
-            Named { calling: some("198.51.100.8"), ..whole.clone() },
-            Named { called: some("192.0.2.2"), ..whole.clone() },
-            Named { gateway: some("gw"), ..whole.clone() },
+            SessionFilter { session: some("0700000012345679"), ..whole.clone() },
+            SessionFilter { user: some("Anna"), ..whole.clone() },
+            SessionFilter { addresses: ip("10.99.0.3"), ..whole.clone() },
+            SessionFilter { calling: some("198.51.100.8"), ..whole.clone() },
+            SessionFilter { called: some("192.0.2.2"), ..whole.clone() },
+            SessionFilter { gateway: some("gw"), ..whole.clone() },
         ];
         for other in others {
-            assert!(!other.fits(&record, &session), "{other:?}");
+            assert!(!other.matches(&record, &session), "{other:?}");
         }
     }
 }

@@ -1,14 +1,14 @@
-//! RADIUS as a client of it speaks (RFC 2865, 2866, 3579): a company's servers say who may come in, and are told of sessions.
-//! Servers may end and change these, too (RFC 5176).
+//! RADIUS client packets for authentication and accounting (RFC 2865, 2866, 3579), and for dynamic authorization, with
+//! which a server ends or changes sessions (RFC 5176).
 //!
 //! ```text
-//!   Access ─────> Request ── octets ──> server ── octets ──> Request::open ─> Reply ─> Answer
-//!   Accounting ─┘                                            (or a Stray: not the server's, or not to this request)
-//!   Demand::open <── octets ── server <── octets ── Demand::answer
+//!   Access ─────> Request ── octets ──> server ── octets ──> Request::open ─> Reply ─> AccessResponse
+//!   Accounting ─┘                                            (or a DiscardReason: forged, or not for this request)
+//!   DynamicRequest::open <── octets ── server <── octets ── DynamicRequest::respond
 //! ```
 //!
-//! Nothing is believed before `Request::open`. Who sends the octets again, how often and to whom, is the caller's business;
-//! so are the random authenticator and the identifier, which tell one request from another.
+//! A response is trusted only after `Request::open` has authenticated it. The caller handles retransmission and server
+//! selection, and supplies the random authenticator and the identifier that distinguish requests.
 
 mod access;
 mod accounting;
@@ -16,51 +16,52 @@ mod dynamic;
 mod packet;
 mod restrictions;
 
-pub use access::{Accept, Access, Answer, Granted};
-pub use accounting::{Accounting, Moment, Usage};
-pub use dynamic::{Cause, Demand, Named, Order, Wish};
-pub use packet::{AUTHENTICATOR_LEN, PACKET_LEN_MAX, Reply, Request, Stray, TooLong};
+pub use access::{Accept, Access, AccessResponse, Granted};
+pub use accounting::{Accounting, StatusType, Usage};
+pub use dynamic::{Cause, DynamicAction, DynamicCommand, DynamicRequest, SessionFilter};
+pub use packet::{AUTHENTICATOR_LEN, DiscardReason, PACKET_LEN_MAX, Reply, Request, TooLong};
 pub use restrictions::{Attribute, RestrictionPolicy, Restrictions};
 
 use std::net::IpAddr;
 
 use crate::types::Spi;
-use packet::Draft;
+use packet::PacketBuilder;
 
-/// Who is at which gateway: in each request, and the same whichever node asks, so that servers see one session.
+/// The attributes that identify a session in every request. They are the same on every node, so that servers see one
+/// session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Caller {
-    /// By the SPI of its first IKE SA.
+pub struct SessionInfo {
+    /// The SPI of the session's first IKE SA, sent as Acct-Session-Id.
     pub session: Spi,
-    /// As it calls itself, and as servers may call it later.
+    /// The user name that the peer gave, or the one that the server later assigned.
     pub user: Vec<u8>,
-    /// Who the gateway says that it is.
+    /// The gateway's identity, sent as NAS-Identifier.
     pub gateway: String,
-    /// Where clients know it.
+    /// The gateway's service address, sent as NAS-IP-Address or NAS-IPv6-Address.
     pub address: Option<IpAddr>,
-    /// The address that this one has called, and its own.
+    /// The gateway address that the client connected to, and the client's own address.
     pub called: IpAddr,
     pub calling: IpAddr,
 }
 
-impl Caller {
-    fn describe(&self, draft: &mut Draft) {
-        draft.put(attribute::USER_NAME, &self.user);
-        draft.put(attribute::NAS_IDENTIFIER, self.gateway.as_bytes());
+impl SessionInfo {
+    fn write_attributes(&self, builder: &mut PacketBuilder) {
+        builder.put(attribute::USER_NAME, &self.user);
+        builder.put(attribute::NAS_IDENTIFIER, self.gateway.as_bytes());
         match self.address {
-            Some(IpAddr::V4(ip)) => draft.put(attribute::NAS_IP_ADDRESS, &ip.octets()),
-            Some(IpAddr::V6(ip)) => draft.put(attribute::NAS_IPV6_ADDRESS, &ip.octets()),
+            Some(IpAddr::V4(ip)) => builder.put(attribute::NAS_IP_ADDRESS, &ip.octets()),
+            Some(IpAddr::V6(ip)) => builder.put(attribute::NAS_IPV6_ADDRESS, &ip.octets()),
             None => {}
         }
-        draft.number(attribute::NAS_PORT_TYPE, PORT_VIRTUAL);
-        draft.number(attribute::SERVICE_TYPE, SERVICE_FRAMED);
-        draft.put(attribute::CALLED_STATION_ID, self.called.to_string().as_bytes());
-        draft.put(attribute::CALLING_STATION_ID, self.calling.to_string().as_bytes());
-        draft.put(attribute::ACCT_SESSION_ID, self.session.to_string().as_bytes());
+        builder.number(attribute::NAS_PORT_TYPE, PORT_VIRTUAL);
+        builder.number(attribute::SERVICE_TYPE, SERVICE_FRAMED);
+        builder.put(attribute::CALLED_STATION_ID, self.called.to_string().as_bytes());
+        builder.put(attribute::CALLING_STATION_ID, self.calling.to_string().as_bytes());
+        builder.put(attribute::ACCT_SESSION_ID, self.session.to_string().as_bytes());
     }
 }
 
-/// Codes of packets (RFC 2865, 3; RFC 5176, 2.3).
+/// Packet codes (RFC 2865, 3; RFC 5176, 2.3).
 mod code {
     pub const ACCESS_REQUEST: u8 = 1;
     pub const ACCESS_ACCEPT: u8 = 2;
@@ -76,7 +77,7 @@ mod code {
     pub const COA_NAK: u8 = 45;
 }
 
-/// Types of attributes (RFC 2865, 5; RFC 2866, 5; RFC 2869, 5; RFC 3162, 2; RFC 5176, 3.5; RFC 6911, 3).
+/// Attribute types (RFC 2865, 5; RFC 2866, 5; RFC 2869, 5; RFC 3162, 2; RFC 5176, 3.5; RFC 6911, 3).
 mod attribute {
     pub const USER_NAME: u8 = 1;
     pub const NAS_IP_ADDRESS: u8 = 4;

@@ -17,7 +17,7 @@ pub enum Attribute {
     Vendor(u32, u8),
 }
 
-/// What one `[radius.NAME]` does about restrictions that are not enforced.
+/// The policy of one `[radius.NAME]` for restrictions that are not enforced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestrictionPolicy {
     /// Admit the user and warn. Set for revisions that an earlier release stored.
@@ -78,7 +78,7 @@ const HARMLESS: &[u8] = &[
 macro_rules! named {
     ($($attribute:expr => $name:literal,)+) => {
         /// Restrictions with their names and the reason that is logged for a rejected user.
-        const NAMED: &[(Attribute, &str, &str)] = &[$((
+        const REQUIRE_PPK: &[(Attribute, &str, &str)] = &[$((
             $attribute,
             $name,
             concat!("the RADIUS server sent ", $name, ", which the gateway does not enforce"),
@@ -137,7 +137,7 @@ named! {
 }
 
 impl Restrictions {
-    /// The restrictions that would go unenforced on a connection with this pool, each attribute once.
+    /// Returns the restrictions that would go unenforced on a connection with this pool, each attribute once.
     pub fn unenforced(&self, pool: Option<&str>, ignored: &[Attribute]) -> Vec<Attribute> {
         let other_pools = self.pools.iter().filter(|(_, name)| Some(&name[..]) != pool.map(str::as_bytes));
         let all = self.unsupported.iter().chain(other_pools.map(|(attribute, _)| attribute));
@@ -174,7 +174,7 @@ impl From<&Reply<'_>> for Restrictions {
     }
 }
 
-/// The listed restrictions in the value of a Vendor-Specific attribute, including one whose length is wrong.
+/// Returns the listed restrictions in the value of a Vendor-Specific attribute, including one whose length is wrong.
 pub(super) fn vendor_restrictions(value: &[u8]) -> Vec<Attribute> {
     let mut found = Vec::new();
     let Some((vendor, mut rest)) = value.split_first_chunk() else { return found };
@@ -197,19 +197,19 @@ pub(super) fn vendor_restrictions(value: &[u8]) -> Vec<Attribute> {
 impl Attribute {
     /// Parses the name of a restriction, in any case, or the number of a standard attribute other than Vendor-Specific.
     pub fn parse(text: &str) -> Option<Attribute> {
-        let named = NAMED.iter().find(|(_, name, _)| name.eq_ignore_ascii_case(text));
+        let named = REQUIRE_PPK.iter().find(|(_, name, _)| name.eq_ignore_ascii_case(text));
         let numbered = || text.parse().ok().filter(|kind| ![0, attribute::VENDOR_SPECIFIC].contains(kind));
         named.map(|(attribute, ..)| *attribute).or_else(|| numbered().map(Standard))
     }
 
-    /// Why a user with this restriction is rejected.
+    /// Returns the reason for rejecting a user with this restriction.
     pub fn rejection(self) -> &'static str {
         let unknown = "the RADIUS server sent an unknown attribute, which may be a restriction";
         self.entry().map_or(unknown, |(.., reason)| reason)
     }
 
     fn entry(self) -> Option<&'static (Attribute, &'static str, &'static str)> {
-        NAMED.iter().find(|(attribute, ..)| *attribute == self)
+        REQUIRE_PPK.iter().find(|(attribute, ..)| *attribute == self)
     }
 }
 

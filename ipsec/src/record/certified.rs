@@ -1,12 +1,12 @@
-//! What has vouched for a peer with a certificate, as it is kept: a new revocation list may name it later.
+//! Protobuf conversion of a peer's certification path, which is stored so that later CRLs can be checked against it.
 
-use crypto::certificate::{CertificationPath, IssuerId, Link};
+use crypto::certificate::{CertificationPath, IssuerId, PathLink};
 
 use super::codec::{DecodeError, pb};
 
 impl From<&CertificationPath> for pb::Certified {
     fn from(path: &CertificationPath) -> Self {
-        let link = |link: &Link| pb::Link { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
+        let link = |link: &PathLink| pb::Link { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
         pb::Certified { links: path.links.iter().map(link).collect(), until: path.until }
     }
 }
@@ -15,8 +15,8 @@ impl TryFrom<pb::Certified> for CertificationPath {
     type Error = DecodeError;
     fn try_from(path: pb::Certified) -> Result<Self, DecodeError> {
         let link = |link: pb::Link| {
-            let issuer = link.issuer.try_into().map_err(|_| DecodeError("the issuer of a certificate"))?;
-            Ok(Link { issuer: IssuerId(issuer), serial: link.serial })
+            let issuer = link.issuer.try_into().map_err(|_| DecodeError("certificate issuer"))?;
+            Ok(PathLink { issuer: IssuerId(issuer), serial: link.serial })
         };
         let links = path.links.into_iter().map(link).collect::<Result<_, DecodeError>>()?;
         Ok(CertificationPath { links, until: path.until })
@@ -26,7 +26,7 @@ impl TryFrom<pb::Certified> for CertificationPath {
 #[cfg(test)]
 mod tests {
     use crate::golden;
-    use crate::record::{Change, Guard, IkeRecord, Phase, Step, Why, samples};
+    use crate::record::{Change, CloseReason, Guard, IkeRecord, Phase, Step, samples};
     use crate::types::{Epoch, Incarnation, Millis, Revision, Segment};
 
     #[test]
@@ -40,8 +40,8 @@ mod tests {
             steps: vec![
                 Step::Establish(Box::new(record)),
                 Step::Certified(Box::new(samples::certified())),
-                Step::SetPhase(Phase::Closing { why: Why::Revoked }),
-                Step::Remove { why: Why::Distrusted },
+                Step::SetPhase(Phase::Closing { why: CloseReason::Revoked }),
+                Step::Remove { why: CloseReason::Distrusted },
             ],
         };
         assert_eq!(Change::decode(&golden::same("certified.v1.bin", &change.encode())), Ok(change));

@@ -1,11 +1,11 @@
-//! What may happen to a record, and the only code that makes it happen.
+//! Changes to IKE records, and the only code that applies them.
 //!
-//! A `Change` is decided on one revision of one record by the owner of its segment, goes through the log, and is
-//! applied on every node. Apply is all or nothing: it works on copies and returns what to write, or a `Refusal`
-//! that leaves everything as it was. So of two changes decided on one revision at most one counts, and nothing of
-//! a deposed owner counts at all.
+//! A segment's owner computes a `Change` against one revision of one record. The change goes through the log and is
+//! applied on every node. Applying is atomic: it works on copies and returns either the writes or a `Refusal` that
+//! leaves the state unchanged. At most one of two changes against the same revision therefore takes effect, and none
+//! from a deposed owner.
 //!
-//! Input from a proposer that does not fit is refused; what can only be wrong by our own fault is asserted.
+//! Invalid input from a proposer is refused; internal invariants are asserted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use crate::policy::Identity;
 use crate::types::{ChildSpi, Epoch, EspSeq, Incarnation, MessageId, Millis, Revision, Segment, Spi};
 
 use super::{
-    Awaited, Block, ChildPhase, ChildRecord, Claimed, Farewell, IkeKeys, IkeRecord, Mobility, Outstanding,
-    Path, PeerSupports, Phase, Purpose, Refusal, Reply, UsedSecret, Why,
+    AwaitedFollowUp, Block, ChildPhase, ChildRecord, Claimed, CloseReason, IkeKeys, IkeRecord, Mobility,
+    Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Reply, Tombstone, UsedSecret,
 };
 
-/// In whose name a command acts. Checked when it is applied, not only when it is proposed (I6).
+/// The ownership under which a command was proposed. Checked again when the command is applied (I6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Guard {
     pub segment: Segment,
@@ -32,9 +32,9 @@ pub struct Guard {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub guard: Guard,
-    /// The record that it was decided on, by our SPI.
+    /// The local SPI of the record to change.
     pub spi: Spi,
-    /// Its revision then; zero: there was none.
+    /// The expected revision of that record; zero if it must not exist.
     pub revision: Revision,
     /// UTC, chosen by the proposer.
     pub at: Millis,
@@ -45,30 +45,30 @@ pub struct Change {
 pub enum Step {
     /// A new IKE SA under the change's own SPI.
     Establish(Box<IkeRecord>),
-    /// Another, older IKE SA of the same peer gives way. Silently: the peer has forgotten it (INITIAL_CONTACT).
+    /// Replaces an older IKE SA of the same peer. With `silently` (INITIAL_CONTACT), no Delete is sent.
     Supersede {
         spi: Spi,
         silently: bool,
     },
-    /// A request of the peer was processed; these octets answer it.
-    Answered {
+    /// A request from the peer was processed; `octets` is the response.
+    Responded {
         message_id: MessageId,
         octets: Vec<u8>,
     },
-    /// Our request; it may be sent once this is applied.
-    Asked(Box<Outstanding>),
-    /// The peer has lost count, and goes on from here; so many numbers of our packets are left out (RFC 6311).
+    /// A local request, which may be sent once this step is applied.
+    Requested(Box<Outstanding>),
+    /// The peer resynchronized the message IDs, and `skip` outbound sequence numbers are skipped (RFC 6311).
     Synchronised {
         expected: MessageId,
         next_request: MessageId,
         skip: u64,
     },
-    /// Our request was answered, or given up.
+    /// The outstanding request was answered or abandoned.
     Concluded {
         message_id: MessageId,
     },
-    /// The peer rekeyed what we are rekeying too: noted for the choice between the two.
-    Crossed {
+    /// The peer rekeyed the SA that a local request is rekeying. Recorded to resolve the collision.
+    RekeyCollision {
         nonce: Vec<u8>,
         spi: u64,
     },
@@ -79,46 +79,46 @@ pub enum Step {
     },
     RemoveChild {
         spi_in: ChildSpi,
-        why: Why,
+        why: CloseReason,
     },
-    /// A further IKE SA, made by a rekey of this one; it starts without children.
+    /// A new IKE SA created by rekeying this one. It starts without Child SAs.
     AddIke(Box<IkeRecord>),
-    /// Children and inner addresses go over; this record becomes `Replaced`.
+    /// Moves Child SAs and inner addresses to the IKE SA `by`. This record becomes `Replaced`.
     Inherit {
         by: Spi,
     },
     SetPhase(Phase),
-    /// Whom we have called without knowing who would answer.
+    /// The responder's identity, if it was unknown when the SA was initiated.
     Identified(Identity),
-    /// The peer has proved who it is: an IKE SA that we have begun is established.
+    /// The peer has authenticated, which establishes a locally initiated IKE SA.
     Authenticated(PeerSupports),
-    /// The final keys of an IKE SA that we initiate, with the PPK mixed in if there is one (RFC 8784), and the secrets that
+    /// The final keys of a locally initiated IKE SA, with any PPK mixed in (RFC 8784), and the secrets that
     /// authenticated it.
-    Mixed(Box<IkeKeys>, Vec<UsedSecret>),
-    /// What the peer has begun wants one more key exchange; `None`: it is done, or over.
-    Await(Option<Box<Awaited>>),
-    /// It has done so by a certificate.
+    SetKeys(Box<IkeKeys>, Vec<UsedSecret>),
+    /// A peer-initiated exchange awaits an additional key exchange; `None` once it is complete or abandoned.
+    Await(Option<Box<AwaitedFollowUp>>),
+    /// The peer authenticated with a certificate.
     Certified(Box<CertificationPath>),
-    /// Its packets go elsewhere, and its messages too without MOBIKE.
+    /// Changes the ESP path and, without MOBIKE, the IKE path.
     Moved(Path),
-    /// With MOBIKE: what is known of the peer's whereabouts.
+    /// Updates the MOBIKE state.
     SetMobility(Mobility),
-    /// Its session ends then, in UTC: the RADIUS server wants it.
+    /// Sets the session's end time (UTC), as requested by the RADIUS server.
     LimitSession(Millis),
-    /// The IKE SA ends with all its children.
+    /// Deletes the IKE SA and all its Child SAs.
     Remove {
-        why: Why,
+        why: CloseReason,
     },
 }
 
-/// What apply found: the new value of each record that changed, `None` where it ended.
+/// The result of applying a change: the new value of each modified record, or `None` if it was deleted.
 pub type Writes = BTreeMap<Spi, Option<IkeRecord>>;
 
 impl Change {
-    /// Applies to copies of the records that `lookup` finds.
+    /// Applies the change to copies of the records that `lookup` returns.
     ///
-    /// The caller has checked the guard; it still has to check what crosses records (SPIs in use, leases) before
-    /// it writes. Errors leave nothing behind.
+    /// The caller must have checked the guard, and must check constraints across records (SPIs in use, leases) before
+    /// writing. An error has no side effects.
     pub fn apply(&self, lookup: &dyn Fn(Spi) -> Option<Arc<IkeRecord>>) -> Result<Writes, Refusal> {
         if self.spi.segment() != self.guard.segment {
             return Err(Refusal::SpiTaken);
@@ -133,23 +133,24 @@ impl Change {
         }
         let writes = draft.finish();
         for record in writes.values().flatten() {
-            record.assert_sound();
+            record.assert_invariants();
         }
         Ok(writes)
     }
 
-    /// What stays of an IKE SA that this change has ended: the reply, where the change answers the request that ends it.
-    pub fn farewell(&self, ended: Spi) -> Farewell {
+    /// Returns the tombstone of an IKE SA that this change deleted, with the response if the peer requested the
+    /// deletion.
+    pub fn tombstone(&self, ended: Spi) -> Tombstone {
         let reply = self.steps.iter().filter(|_| ended == self.spi).find_map(|step| match step {
-            Step::Answered { message_id, octets } => Some((*message_id, octets.clone())),
+            Step::Responded { message_id, octets } => Some((*message_id, octets.clone())),
             _ => None,
         });
         let (message_id, octets) = reply.unwrap_or_default();
-        Farewell { spi: ended, message_id, octets, at: self.at }
+        Tombstone { spi: ended, message_id, octets, at: self.at }
     }
 
-    /// The IKE SAs that begin with this change.
-    pub fn begins(&self) -> impl Iterator<Item = Spi> + '_ {
+    /// Returns the SPIs of the IKE SAs that this change creates.
+    pub fn created_spis(&self) -> impl Iterator<Item = Spi> + '_ {
         self.steps.iter().filter_map(|step| match step {
             Step::Establish(_) => Some(self.spi),
             Step::AddIke(record) => Some(record.spi),
@@ -173,14 +174,14 @@ impl Draft<'_> {
                 self.establish(record.spi, record)
             }
             Step::Supersede { spi, silently } => self.supersede(*spi, *silently),
-            Step::Answered { message_id, octets } => self.record()?.answered(*message_id, octets),
-            Step::Asked(outstanding) => self.record()?.asked(outstanding),
-            Step::Concluded { message_id } => self.record()?.concluded(*message_id),
+            Step::Responded { message_id, octets } => self.record()?.record_response(*message_id, octets),
+            Step::Requested(outstanding) => self.record()?.record_request(outstanding),
+            Step::Concluded { message_id } => self.record()?.conclude_request(*message_id),
             Step::Synchronised { expected, next_request, skip } => {
                 let epoch = self.change.guard.epoch;
-                self.record()?.synchronised((*expected, *next_request), *skip, epoch)
+                self.record()?.synchronize((*expected, *next_request), *skip, epoch)
             }
-            Step::Crossed { nonce, spi } => self.record()?.crossed(nonce, *spi),
+            Step::RekeyCollision { nonce, spi } => self.record()?.record_collision(nonce, *spi),
             Step::AddChild(child) => {
                 let epoch = self.change.guard.epoch;
                 self.record()?.add_child(child, epoch)
@@ -194,8 +195,8 @@ impl Draft<'_> {
                 let at = self.change.at;
                 self.record()?.authenticated(*supports, at)
             }
-            Step::Mixed(keys, secrets) => self.record()?.mixed(keys, secrets),
-            Step::Await(awaited) => self.record()?.follow_up(awaited.as_deref()),
+            Step::SetKeys(keys, secrets) => self.record()?.set_keys(keys, secrets),
+            Step::Await(awaited) => self.record()?.set_follow_up(awaited.as_deref()),
             Step::Certified(path) => {
                 self.record()?.certified = Some((**path).clone());
                 Ok(())
@@ -214,7 +215,7 @@ impl Draft<'_> {
         }
     }
 
-    /// The copy of the change's own record.
+    /// Returns the working copy of the change's own record.
     fn record(&mut self) -> Result<&mut IkeRecord, Refusal> {
         self.copy_of(self.change.spi)
     }
@@ -242,7 +243,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Older SAs may be in segments of other owners. It is safe without their epoch: an end needs no revision.
+    /// The older SA may be in another owner's segment. That is safe without its epoch, because deletion needs no
+    /// revision.
     fn supersede(&mut self, spi: Spi, silently: bool) -> Result<(), Refusal> {
         if spi == self.change.spi {
             return Err(Refusal::NotFound);
@@ -255,7 +257,7 @@ impl Draft<'_> {
         } else {
             old.inner_addresses.clear();
             old.children.clear();
-            old.close(Why::Superseded);
+            old.close(CloseReason::Superseded);
         }
         Ok(())
     }
@@ -271,13 +273,13 @@ impl Draft<'_> {
         let session = old.session.take();
         old.follow_up = None;
         old.phase = Phase::Replaced { successor: by };
-        let heir = self.copy_of(by)?;
-        if heir.phase != Phase::Established || !heir.children.is_empty() {
+        let successor_sa = self.copy_of(by)?;
+        if successor_sa.phase != Phase::Established || !successor_sa.children.is_empty() {
             return Err(Refusal::NotInThisPhase);
         }
-        heir.children = children;
-        heir.inner_addresses = inner_addresses;
-        heir.session = session;
+        successor_sa.children = children;
+        successor_sa.inner_addresses = inner_addresses;
+        successor_sa.session = session;
         Ok(())
     }
 
@@ -290,7 +292,7 @@ impl Draft<'_> {
 }
 
 impl IkeRecord {
-    fn answered(&mut self, message_id: MessageId, octets: &[u8]) -> Result<(), Refusal> {
+    fn record_response(&mut self, message_id: MessageId, octets: &[u8]) -> Result<(), Refusal> {
         if message_id != self.expected {
             return Err(Refusal::OutOfOrder);
         }
@@ -299,7 +301,7 @@ impl IkeRecord {
         Ok(())
     }
 
-    fn asked(&mut self, outstanding: &Outstanding) -> Result<(), Refusal> {
+    fn record_request(&mut self, outstanding: &Outstanding) -> Result<(), Refusal> {
         if self.outstanding.is_some() || outstanding.message_id != self.next_request {
             return Err(Refusal::OutOfOrder);
         }
@@ -308,7 +310,7 @@ impl IkeRecord {
         Ok(())
     }
 
-    fn concluded(&mut self, message_id: MessageId) -> Result<(), Refusal> {
+    fn conclude_request(&mut self, message_id: MessageId) -> Result<(), Refusal> {
         match &self.outstanding {
             Some(outstanding) if outstanding.message_id == message_id => {
                 self.outstanding = None;
@@ -318,22 +320,22 @@ impl IkeRecord {
         }
     }
 
-    fn crossed(&mut self, nonce: &[u8], spi: u64) -> Result<(), Refusal> {
+    fn record_collision(&mut self, nonce: &[u8], spi: u64) -> Result<(), Refusal> {
         match self.outstanding.as_mut().map(|outstanding| &mut outstanding.purpose) {
             Some(Purpose::RekeyChild(rekey)) => {
                 let spi = u32::try_from(spi).map_err(|_| Refusal::NotFound)?;
-                rekey.crossed = Some((nonce.to_vec(), ChildSpi(spi)));
+                rekey.collision = Some((nonce.to_vec(), ChildSpi(spi)));
                 Ok(())
             }
             Some(Purpose::RekeyIke(rekey)) => {
-                rekey.crossed = Some((nonce.to_vec(), Spi(spi)));
+                rekey.collision = Some((nonce.to_vec(), Spi(spi)));
                 Ok(())
             }
             _ => Err(Refusal::NotInThisPhase),
         }
     }
 
-    /// The first block comes with the child: one commit both makes it and lets it send.
+    /// Also grants the first block, so that one commit both creates the Child SA and lets it send.
     fn add_child(&mut self, child: &ChildRecord, epoch: Epoch) -> Result<(), Refusal> {
         if child.spi_in.segment() != self.spi.segment() || child.spi_in.0 < ChildSpi::FIRST {
             return Err(Refusal::SpiTaken);
@@ -394,7 +396,7 @@ impl IkeRecord {
         Ok(())
     }
 
-    /// Whether the peer supports MOBIKE is told in IKE_AUTH, once and for all.
+    /// MOBIKE support is negotiated once, in IKE_AUTH, and cannot be enabled later.
     fn set_mobility(&mut self, mobility: Mobility) -> Result<(), Refusal> {
         *self.mobility.as_mut().ok_or(Refusal::NotInThisPhase)? = mobility;
         Ok(())
@@ -405,16 +407,16 @@ impl IkeRecord {
         Ok(())
     }
 
-    /// The first reason wins.
-    fn close(&mut self, why: Why) {
+    /// Moves to `Closing`, keeping the first reason.
+    fn close(&mut self, why: CloseReason) {
         self.follow_up = None;
         if !matches!(self.phase, Phase::Closing { .. }) {
             self.phase = Phase::Closing { why };
         }
     }
 
-    /// What only our own fault could break.
-    fn assert_sound(&self) {
+    /// Asserts the internal invariants.
+    fn assert_invariants(&self) {
         assert!(!self.spi.is_zero(), "an IKE SA has an SPI");
         if let Some(reply) = &self.last_reply {
             assert!(reply.message_id < self.expected, "the last reply is older than the next request");
@@ -426,11 +428,11 @@ impl IkeRecord {
             assert_eq!(
                 child.spi_in.segment(),
                 self.spi.segment(),
-                "children live in the segment of their IKE SA"
+                "a Child SA is in the segment of its IKE SA"
             );
-            assert!(child.block.last <= child.granted, "a block lies in what was granted");
+            assert!(child.block.last <= child.granted, "a block is within the granted range");
             let claimed = child.claimed.unwrap_or(Claimed::FIRST);
-            assert!(claimed.floor <= claimed.ceiling, "a claim does not end below its beginning");
+            assert!(claimed.floor <= claimed.ceiling, "a claim's floor does not exceed its ceiling");
         }
     }
 }

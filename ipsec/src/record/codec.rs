@@ -1,7 +1,7 @@
-//! Records and changes as protobuf: the form in the log, in snapshots and between nodes.
+//! The protobuf encoding of records and changes, used in the log, in snapshots and between nodes.
 //!
-//! Tags are never used again for another meaning. A number that this version does not know is an error, never
-//! skipped: a node that does not understand a change must stop rather than differ from the others.
+//! Tags are never reused. An unknown number is an error and is never skipped: a node that does not understand a change
+//! must stop rather than diverge from the others.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,7 +17,7 @@ use crate::types::{ChildSpi, Epoch, EspSeq, Incarnation, MessageId, Millis, Revi
 use super::used_secret::{read_keys, write_keys};
 use super::*;
 
-/// Octets that are no record of a version that we know.
+/// The input is not a record or change of a known version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecodeError(pub &'static str);
 
@@ -56,7 +56,7 @@ mod outstanding;
 pub(crate) mod pb;
 mod steps;
 
-/// A number on disk for each value of an enum, from one table: both directions, never reused.
+/// Generates both conversions between an enum and its stored numbers. Numbers are never reused.
 macro_rules! numbered {
     ($to:ident, $from:ident, $type:ty { $($number:literal = $value:path),+ $(,)? }) => {
         fn $to(value: $type) -> u32 {
@@ -110,19 +110,19 @@ numbered!(id_number, id_of, IdKind {
     9 = IdKind::Dn,
     11 = IdKind::KeyId,
 });
-numbered!(why_number, why_of, Why {
-    1 = Why::PeerDeleted,
-    2 = Why::Terminated,
-    3 = Why::Rekeyed,
-    4 = Why::PeerSilent,
-    5 = Why::Superseded,
-    6 = Why::Expired,
-    7 = Why::Unconfigured,
-    8 = Why::Misbehaved,
-    9 = Why::Refused,
-    10 = Why::NotAuthentic,
-    11 = Why::Revoked,
-    12 = Why::Distrusted,
+numbered!(why_number, why_of, CloseReason {
+    1 = CloseReason::PeerDeleted,
+    2 = CloseReason::Terminated,
+    3 = CloseReason::Rekeyed,
+    4 = CloseReason::PeerSilent,
+    5 = CloseReason::Superseded,
+    6 = CloseReason::Expired,
+    7 = CloseReason::Unconfigured,
+    8 = CloseReason::Misbehaved,
+    9 = CloseReason::Refused,
+    10 = CloseReason::NotAuthentic,
+    11 = CloseReason::Revoked,
+    12 = CloseReason::Distrusted,
 });
 
 pub(crate) fn need<T>(field: Option<T>, what: &'static str) -> Result<T> {
@@ -161,7 +161,7 @@ fn socket_address(address: Option<pb::Address>) -> Result<SocketAddr> {
     Ok(SocketAddr::new(ip(&address.ip)?, port))
 }
 
-fn small<T: TryFrom<u32>>(number: u32) -> Result<T> {
+fn narrow<T: TryFrom<u32>>(number: u32) -> Result<T> {
     T::try_from(number).map_err(|_| DecodeError("a number out of range"))
 }
 
@@ -203,7 +203,7 @@ impl TryFrom<pb::Path> for Path {
 
 impl From<&Mobility> for pb::Mobility {
     fn from(mobility: &Mobility) -> Self {
-        pb::Mobility { path: Some((&mobility.path).into()), unproven: mobility.unproven.map(|id| id.0) }
+        pb::Mobility { path: Some((&mobility.path).into()), unproven: mobility.unverified.map(|id| id.0) }
     }
 }
 
@@ -211,20 +211,21 @@ impl TryFrom<pb::Mobility> for Mobility {
     type Error = DecodeError;
     fn try_from(mobility: pb::Mobility) -> Result<Self> {
         let path = need(mobility.path, "a path")?.try_into()?;
-        Ok(Mobility { path, unproven: mobility.unproven.map(MessageId) })
+        Ok(Mobility { path, unverified: mobility.unproven.map(MessageId) })
     }
 }
 
 fn protection(suite: &pb::Suite) -> Result<Protection> {
     let integ = if suite.integ == 0 { None } else { Some(integ_of(suite.integ)?) };
-    Protection::new(cipher_of(suite.cipher)?, integ).ok_or(DecodeError("a cipher with a wrong integrity"))
+    Protection::new(cipher_of(suite.cipher)?, integ)
+        .ok_or(DecodeError("an invalid combination of cipher and integrity"))
 }
 
 fn optional_group(group: u32) -> Result<Option<Group>> {
     if group == 0 { Ok(None) } else { group_of(group).map(Some) }
 }
 
-/// Up to the last one that there is.
+/// Encodes ADDKE1 up to the last one present, with 0 for gaps.
 fn additional_numbers(additional: AdditionalKe) -> Vec<u32> {
     let mut numbers = Vec::new();
     for (number, group) in additional.iter() {
@@ -235,14 +236,14 @@ fn additional_numbers(additional: AdditionalKe) -> Vec<u32> {
 }
 
 fn additional_of(numbers: &[u32]) -> Result<AdditionalKe> {
-    let mut there = (1..).zip(numbers).filter(|(_, group)| **group != 0);
+    let mut present = (1..).zip(numbers).filter(|(_, group)| **group != 0);
     let known = |known: AdditionalKe, (number, group): (usize, &u32)| {
         known.with(number, group_of(*group)?).ok_or(DecodeError("additional key exchanges"))
     };
-    there.try_fold(AdditionalKe::NONE, known)
+    present.try_fold(AdditionalKe::NONE, known)
 }
 
-/// d, ai, ar, ei, er, pi, pr
+/// Encodes the keys in the order d, ai, ar, ei, er, pi, pr.
 pub(crate) fn ike_keys(IkeKeys { d, ai, ar, ei, er, pi, pr }: &IkeKeys) -> Vec<Vec<u8>> {
     [d, ai, ar, ei, er, pi, pr].map(secret).to_vec()
 }
@@ -448,9 +449,9 @@ impl TryFrom<pb::Selector> for Selector {
     type Error = DecodeError;
     fn try_from(selector: pb::Selector) -> Result<Self> {
         Ok(Selector {
-            protocol: small(selector.protocol)?,
-            start_port: small(selector.start_port)?,
-            end_port: small(selector.end_port)?,
+            protocol: narrow(selector.protocol)?,
+            start_port: narrow(selector.start_port)?,
+            end_port: narrow(selector.end_port)?,
             start: ip(&selector.start)?,
             end: ip(&selector.end)?,
         })

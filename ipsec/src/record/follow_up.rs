@@ -1,6 +1,6 @@
-//! SAs that are agreed on and wait for additional key exchanges: IKE_FOLLOWUP_KE behind a CREATE_CHILD_SA (RFC 9370, 2.2.4).
+//! Negotiated SAs that await additional key exchanges: IKE_FOLLOWUP_KE after CREATE_CHILD_SA (RFC 9370, 2.2.4).
 //!
-//! All of it is replicated, so a new owner goes on with the next exchange, whichever side has begun.
+//! This state is replicated, so a new owner can continue with the next exchange, whichever side initiated.
 
 use crypto::Secret;
 use crypto::kex::Group;
@@ -9,23 +9,23 @@ use crate::types::{Millis, Spi};
 
 use super::{ChildRecord, IkeKeys, IkeRecord, IkeSuite, Phase, Refusal};
 
-/// What the key exchanges for one SA have come to so far.
+/// The shared secrets of the key exchanges completed so far for one SA.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SharedSecrets {
-    /// Of the one that goes along with the proposals; empty: there was none.
+    /// The secret of the key exchange that accompanied the proposals; empty if there was none.
     pub first: Secret,
-    /// Of the additional ones, one behind the other.
-    pub further: Secret,
+    /// The concatenated secrets of the additional key exchanges.
+    pub additional: Secret,
 }
 
-/// An SA without keys.
+/// A negotiated SA that has no keys yet.
 #[derive(Clone, Debug, PartialEq)]
-pub struct HalfMade {
+pub struct PendingSa {
     pub sa: AgreedSa,
     pub nonce_i: Vec<u8>,
     pub nonce_r: Vec<u8>,
     pub secrets: SharedSecrets,
-    /// Additional key exchanges that are done.
+    /// The number of additional key exchanges completed.
     pub done: u32,
 }
 
@@ -40,39 +40,39 @@ pub enum AgreedSa {
     Child(Box<ChildRecord>),
 }
 
-/// What the peer has begun.
+/// A peer-initiated SA that awaits the peer's next IKE_FOLLOWUP_KE request.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Awaited {
-    pub half_made: HalfMade,
-    /// What its next request must repeat.
+pub struct AwaitedFollowUp {
+    pub pending: PendingSa,
+    /// The ADDITIONAL_KEY_EXCHANGE data that the next request must echo.
     pub link: Vec<u8>,
-    /// UTC, chosen by the proposer: when we have asked for that.
+    /// When the next exchange was requested. UTC, chosen by the proposer.
     pub since: Millis,
 }
 
-/// What we have begun: our part of the key exchange that is under way.
+/// A locally initiated SA, with the private key of the key exchange in progress.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FollowUp {
-    pub half_made: HalfMade,
+    pub pending: PendingSa,
     pub private: Secret,
-    /// The IKE SA that the peer's crossing rekey has made, and that ours survives.
-    pub crossed: Option<Spi>,
+    /// The IKE SA created by the peer's colliding rekey, which lost to this one.
+    pub collision: Option<Spi>,
 }
 
 impl SharedSecrets {
     pub fn of(first: Secret) -> SharedSecrets {
-        SharedSecrets { first, further: Secret::default() }
+        SharedSecrets { first, additional: Secret::default() }
     }
 
     #[must_use]
-    pub fn and(self, further: &Secret) -> SharedSecrets {
-        let further = Secret::from([self.further.as_bytes(), further.as_bytes()].concat());
-        SharedSecrets { first: self.first, further }
+    pub fn with_additional(self, additional: &Secret) -> SharedSecrets {
+        let additional = Secret::from([self.additional.as_bytes(), additional.as_bytes()].concat());
+        SharedSecrets { first: self.first, additional }
     }
 }
 
-impl HalfMade {
-    /// The method of the next key exchange. `None`: the SA can be made.
+impl PendingSa {
+    /// Returns the method of the next key exchange, or `None` if all are complete.
     pub fn next(&self) -> Option<Group> {
         let additional = match &self.sa {
             AgreedSa::Ike { suite, .. } => suite.additional,
@@ -81,15 +81,15 @@ impl HalfMade {
         additional.groups().nth(usize::try_from(self.done).ok()?)
     }
 
-    /// With one more key exchange done.
+    /// Adds the secret of a completed key exchange.
     #[must_use]
-    pub fn and(self, shared: &Secret) -> HalfMade {
-        HalfMade { secrets: self.secrets.and(shared), done: self.done + 1, ..self }
+    pub fn with_secret(self, shared: &Secret) -> PendingSa {
+        PendingSa { secrets: self.secrets.with_additional(shared), done: self.done + 1, ..self }
     }
 }
 
 impl IkeRecord {
-    pub(super) fn mixed(&mut self, keys: &IkeKeys, secrets: &[super::UsedSecret]) -> Result<(), Refusal> {
+    pub(super) fn set_keys(&mut self, keys: &IkeKeys, secrets: &[super::UsedSecret]) -> Result<(), Refusal> {
         if self.phase != Phase::Connecting {
             return Err(Refusal::NotInThisPhase);
         }
@@ -97,7 +97,7 @@ impl IkeRecord {
         Ok(())
     }
 
-    pub(super) fn follow_up(&mut self, awaited: Option<&Awaited>) -> Result<(), Refusal> {
+    pub(super) fn set_follow_up(&mut self, awaited: Option<&AwaitedFollowUp>) -> Result<(), Refusal> {
         if awaited.is_some() && self.phase != Phase::Established {
             return Err(Refusal::NotInThisPhase);
         }
@@ -110,10 +110,10 @@ impl IkeRecord {
 mod tests {
     use crate::record::{IkeRecord, samples};
 
-    /// Its peer may send on it as soon as it has answered the last exchange.
+    /// The peer may send on the Child SA as soon as it has responded to the last exchange.
     #[test]
-    fn the_child_is_still_asked_for_while_exchanges_are_missing() {
+    fn requested_child_is_reported_during_follow_up() {
         let record = IkeRecord { outstanding: Some(samples::follow_up()), ..samples::record(1) };
-        assert_eq!(record.asked_child(), Some(samples::child(1).spi_in));
+        assert_eq!(record.requested_child(), Some(samples::child(1).spi_in));
     }
 }

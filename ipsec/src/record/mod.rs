@@ -1,14 +1,14 @@
-//! The replicated form of an IKE SA with its children: plain data, the same on every node.
+//! The replicated state of an IKE SA and its Child SAs: plain data, identical on every node.
 //!
 //! ```text
 //!   ike decides ──> Change ──> log ──> State::apply ──> IkeRecord::apply   (the only code that changes a record)
 //! ```
 //!
-//! What a new owner needs to go on at once stands here: keys, SPIs, selectors, message IDs, the octets of the last
-//! reply and of an unanswered request, and how far ESP numbers have been granted. What it can do without (the NAT
-//! port learned a second ago, byte counters, the inbound window) does not.
+//! A record holds what a new owner needs to resume immediately: keys, SPIs, selectors, message IDs, the encoded last
+//! response and outstanding request, and the granted ESP sequence numbers. It omits what a new owner can do without: a
+//! just-learned NAT port, byte counters and the inbound replay window.
 //!
-//! The protobuf form of all this is in `codec`.
+//! `codec` contains the protobuf encoding.
 
 mod certified;
 mod change;
@@ -25,7 +25,7 @@ mod used_secret;
 
 pub use change::{Change, Guard, Step};
 pub use codec::DecodeError;
-pub use follow_up::{AgreedSa, Awaited, FollowUp, HalfMade, SharedSecrets};
+pub use follow_up::{AgreedSa, AwaitedFollowUp, FollowUp, PendingSa, SharedSecrets};
 pub use refusal::Refusal;
 pub use sealed::Sealed;
 pub use session::Session;
@@ -43,70 +43,71 @@ use crate::limits;
 use crate::policy::{AdditionalKe, Identity, IkeProposal, Selector};
 use crate::types::{ChildSpi, Epoch, EspSeq, MessageId, Millis, Revision, Segment, Spi};
 
-/// What stays of an IKE SA that has ended: its SPI, which is taken for a while, and the reply to the peer's last request.
+/// The remains of a deleted IKE SA: its SPI, which stays reserved for a while, and the response to the peer's last
+/// request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Farewell {
+pub struct Tombstone {
     pub spi: Spi,
     pub message_id: MessageId,
-    /// Empty where the peer asked for nothing: it was ended by us.
+    /// The encoded response. Empty if the SA was deleted locally rather than at the peer's request.
     pub octets: Vec<u8>,
     /// UTC, chosen by the proposer.
     pub at: Millis,
 }
 
-/// An IKE SA. Keyed by our own SPI, whose top byte is its segment.
+/// An IKE SA, keyed by the local SPI, whose top byte is its segment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IkeRecord {
     pub spi: Spi,
     pub peer_spi: Spi,
-    /// Who sent the first message of this IKE SA: decides the Initiator flag and which keys are ours.
+    /// The original initiator. Determines the Initiator flag and which keys are used for sending.
     pub initiator: Side,
     pub connection: String,
     pub local_id: Identity,
     pub peer_id: Identity,
-    /// Where the packets of its children go, and its messages too where `mobility` says nothing else.
+    /// The path of its Child SAs' packets, and of its IKE messages unless `mobility` overrides it.
     pub path: Path,
     pub suite: IkeSuite,
     pub keys: IkeKeys,
-    /// UTC, chosen by the proposer: for people, and for lifetimes after a takeover. Where the peer has called, the time of
-    /// its IKE_SA_INIT: that orders its attempts.
+    /// UTC, chosen by the proposer. Used for display and for lifetimes after a takeover. If the peer initiated, this is
+    /// the time of its IKE_SA_INIT, which orders its connection attempts.
     pub established_at: Millis,
     pub revision: Revision,
     pub phase: Phase,
-    /// The next message ID that a request of ours takes.
+    /// The message ID of the next local request.
     pub next_request: MessageId,
-    /// Our request that is not answered yet. The window is one (RFC 7296, 2.3).
+    /// The local request that awaits a response. The window size is one (RFC 7296, 2.3).
     pub outstanding: Option<Outstanding>,
-    /// The next message ID that a request of the peer must have.
+    /// The message ID expected in the peer's next request.
     pub expected: MessageId,
-    /// The reply to the request before it, octet for octet.
+    /// The response to the peer's previous request, for retransmission.
     pub last_reply: Option<Reply>,
-    /// The peer is a cluster and has set `expected` to this after a failover: what it says of that again must be higher.
+    /// The value to which a clustered peer last set `expected` after a failover. Its next sync must be higher.
     pub synchronised: Option<MessageId>,
     pub children: Vec<ChildRecord>,
-    /// Addresses leased to the peer; they go along when the IKE SA is rekeyed.
+    /// The addresses leased to the peer. They move to the new IKE SA in a rekey.
     pub inner_addresses: Vec<IpAddr>,
-    /// The peer said ESP_TFC_PADDING_NOT_SUPPORTED or similar in IKE_AUTH.
+    /// The capabilities that the peer signalled, for example with ESP_TFC_PADDING_NOT_SUPPORTED in IKE_AUTH.
     pub peer_supports: PeerSupports,
-    /// Of a peer that can change its address (RFC 4555).
+    /// The MOBIKE state, if the peer supports it (RFC 4555).
     pub mobility: Option<Mobility>,
-    /// Of a user whom a RADIUS server has let in.
+    /// The session of a user authorized by a RADIUS server.
     pub session: Option<Session>,
-    /// An SA that the peer has asked for and that wants more key exchanges.
-    pub follow_up: Option<Box<Awaited>>,
-    /// What has vouched for a peer that came by a certificate.
+    /// An SA requested by the peer that still needs additional key exchanges.
+    pub follow_up: Option<Box<AwaitedFollowUp>>,
+    /// The validated certification path, if the peer authenticated with a certificate.
     pub certified: Option<CertificationPath>,
     /// The secrets that authenticated it. Empty if there are none, or if an older release made or rekeyed it.
     pub secrets: Vec<UsedSecret>,
 }
 
-/// Where the IKE SA itself is with MOBIKE: only UPDATE_SA_ADDRESSES changes that (RFC 4555, 3.5 and 3.8).
+/// The path of the IKE SA itself under MOBIKE. Only UPDATE_SA_ADDRESSES changes it (RFC 4555, 3.5 and 3.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mobility {
     pub path: Path,
-    /// The peer has not shown yet that it is there; packets go on to where they went before. What shows it is the answer
-    /// to a check with this message ID or a later one: an earlier one has gone to other addresses, too (RFC 4555, 3.7).
-    pub unproven: Option<MessageId>,
+    /// Set until the return routability check succeeds; ESP stays on the previous path meanwhile. Only a response to
+    /// this message ID or a later one counts, because earlier requests also went to other addresses (RFC 4555, 3.7).
+    pub unverified: Option<MessageId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,19 +125,19 @@ impl Side {
     }
 }
 
-/// Where messages of an SA go and come from. Both addresses are of one family.
+/// The local and peer addresses of an SA. Both are in the same address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Path {
     pub local: SocketAddr,
     pub peer: SocketAddr,
-    /// What NAT detection found (RFC 7296, 2.23).
+    /// The result of NAT detection (RFC 7296, 2.23).
     pub peer_behind_nat: bool,
     pub we_behind_nat: bool,
 }
 
 impl Path {
-    /// True when ESP travels in UDP: where a NAT was found, and never on port 500. With MOBIKE both sides are on port 4500
-    /// without a NAT, too, and many kernels then take ESP only as such.
+    /// Returns whether ESP is UDP-encapsulated: only if a NAT was detected, and never on port 500. With MOBIKE both
+    /// sides use port 4500 even without a NAT, and many kernels then accept only plain ESP.
     pub fn encapsulates(&self) -> bool {
         self.local.port() == crate::spec::PORT_NAT_T && (self.peer_behind_nat || self.we_behind_nat)
     }
@@ -150,7 +151,7 @@ pub struct IkeSuite {
     pub additional: AdditionalKe,
 }
 
-/// The seven keys of RFC 7296, 2.14. Those of integrity are empty with an AEAD.
+/// The seven keys of RFC 7296, 2.14. The integrity keys are empty with an AEAD.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IkeKeys {
     pub d: Secret,
@@ -164,30 +165,30 @@ pub struct IkeKeys {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// Half made: we have asked for authentication, and the peer has proved nothing yet.
+    /// Locally initiated and waiting for the IKE_AUTH response. The peer is not yet authenticated.
     Connecting,
     Established,
-    /// Replaced by a rekey: its children have gone over to `successor`; it waits for its Delete.
+    /// Replaced by a rekey. Its Child SAs have moved to `successor`, and it awaits deletion.
     Replaced {
         successor: Spi,
     },
-    /// A Delete of ours must go out or is under way. No traffic passes.
+    /// A local Delete is pending or outstanding. No traffic passes.
     Closing {
-        why: Why,
+        why: CloseReason,
     },
 }
 
-/// Why an SA ended. The first reason wins and is what people see.
+/// The reason for closing an SA. The first reason is kept and shown to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Why {
+pub enum CloseReason {
     /// The peer sent a Delete.
     PeerDeleted = 1,
     /// `pontoon terminate`.
     Terminated = 2,
     /// It was rekeyed and its successor is in use.
     Rekeyed = 3,
-    /// Our request stayed unanswered through all retransmissions.
+    /// A local request timed out after all retransmissions.
     PeerSilent = 4,
     /// The same peer connected again (`unique = "replace"`, or INITIAL_CONTACT).
     Superseded = 5,
@@ -195,26 +196,26 @@ pub enum Why {
     Expired = 6,
     /// The configuration no longer admits it.
     Unconfigured = 7,
-    /// The peer broke the protocol within an authenticated exchange.
+    /// The peer violated the protocol in an authenticated exchange.
     Misbehaved = 8,
-    /// We have called, and the peer said no.
+    /// The peer rejected a locally initiated SA.
     Refused = 9,
-    /// We have called, and who answered did not prove to be the peer.
+    /// The responder of a locally initiated SA failed to authenticate.
     NotAuthentic = 10,
-    /// The peer came by a certificate that was revoked since.
+    /// The peer's certificate was revoked.
     Revoked = 11,
-    /// Its certificate has expired, or comes from an authority that is not trusted any more.
+    /// The peer's certificate expired, or its CA is no longer trusted.
     Distrusted = 12,
 }
 
-/// The octets of a reply, from the IKE header on; of one in fragments all of them, one behind the other.
+/// An encoded response, from the IKE header on. Fragments are concatenated.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reply {
     pub message_id: MessageId,
     pub octets: Vec<u8>,
 }
 
-/// Our own request, committed before it is first sent, so that any node can send the same octets again.
+/// A local request. It is committed before it is first sent, so that any node can retransmit the same octets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outstanding {
     pub message_id: MessageId,
@@ -222,7 +223,7 @@ pub struct Outstanding {
     pub purpose: Purpose,
 }
 
-/// What our request wants, with all that is needed to process its answer.
+/// The purpose of a local request, with the state needed to process its response.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Purpose {
     Liveness,
@@ -230,7 +231,7 @@ pub enum Purpose {
     DeleteChildren {
         spis_in: Vec<ChildSpi>,
     },
-    /// Does the peer hear us where it says that it is? It must repeat the cookie (RFC 4555, 3.7).
+    /// A return routability check. The peer must echo the cookie (RFC 4555, 3.7).
     Routability {
         cookie: Vec<u8>,
     },
@@ -238,33 +239,33 @@ pub enum Purpose {
     RekeyIke(Box<IkeRekey>),
     NewChild(Box<NewChild>),
     Authenticate(Box<Authentication>),
-    /// One more key exchange for an SA that is agreed on.
+    /// An additional key exchange for an already negotiated SA.
     FollowUp(Box<FollowUp>),
 }
 
-/// A child that we have asked for.
+/// A Child SA that a local request creates.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewChild {
     pub name: String,
     pub spi_in: ChildSpi,
     pub nonce: Vec<u8>,
     pub private: Option<(Group, Secret)>,
-    /// What was offered besides where policy leaves the group to the peer.
+    /// The additional key exchanges offered when policy leaves the group to the peer.
     pub additional: AdditionalKe,
 }
 
-/// Our IKE_AUTH: with what its answer is judged, and its child, whose nonce is that of our IKE_SA_INIT.
+/// The state needed to verify the response to a local IKE_AUTH request. The Child SA's nonce is that of IKE_SA_INIT.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Authentication {
-    /// The peer's IKE_SA_INIT, which its AUTH covers.
-    pub answer: Vec<u8>,
+    /// The peer's IKE_SA_INIT response, which its AUTH covers.
+    pub init_response: Vec<u8>,
     pub nonce_r: Vec<u8>,
-    /// What AUTH covers of IKE_INTERMEDIATE.
+    /// The IntAuth value of the IKE_INTERMEDIATE exchanges, which AUTH covers.
     pub int_auth: Vec<u8>,
     pub child: NewChild,
 }
 
-/// Our rekey of a child: what we offered and chose.
+/// The state of a locally initiated Child SA rekey.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChildRekey {
     pub old_spi_in: ChildSpi,
@@ -273,28 +274,28 @@ pub struct ChildRekey {
     pub private: Option<(Group, Secret)>,
     /// As in `NewChild`.
     pub additional: AdditionalKe,
-    /// Set when the peer rekeyed the same child meanwhile: the lower of the nonces of *its* exchange, and the SPI
-    /// (ours, inbound) of the child that its exchange made (RFC 7296, 2.8.1).
-    pub crossed: Option<(Vec<u8>, ChildSpi)>,
+    /// Set on a rekey collision: the lower nonce of the *peer's* exchange, and the local inbound SPI of the Child SA
+    /// that it created (RFC 7296, 2.8.1).
+    pub collision: Option<(Vec<u8>, ChildSpi)>,
 }
 
-/// Our rekey of the IKE SA.
+/// The state of a locally initiated IKE SA rekey.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IkeRekey {
     pub new_spi: Spi,
     pub nonce: Vec<u8>,
     pub private: (Group, Secret),
-    /// As in `ChildRekey`, with the IKE SPI of the IKE SA that the peer's exchange made (RFC 7296, 2.8.2).
-    pub crossed: Option<(Vec<u8>, Spi)>,
+    /// As in `ChildRekey`, with the SPI of the IKE SA that the peer's exchange created (RFC 7296, 2.8.2).
+    pub collision: Option<(Vec<u8>, Spi)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerSupports {
     pub tfc_padding: bool,
     pub non_first_fragments: bool,
-    /// It takes messages in fragments (RFC 7383).
+    /// IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// It may be a cluster that loses count of its messages at a failover (RFC 6311).
+    /// Message ID synchronization, which a clustered peer uses after a failover (RFC 6311).
     pub message_id_sync: bool,
 }
 
@@ -302,7 +303,7 @@ pub struct PeerSupports {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChildRecord {
     pub name: String,
-    /// Ours: what the peer puts on packets to us.
+    /// The local SPI, which the peer uses in the packets that it sends.
     pub spi_in: ChildSpi,
     pub spi_out: ChildSpi,
     pub suite: EspSuite,
@@ -312,20 +313,21 @@ pub struct ChildRecord {
     /// UTC, chosen by the proposer.
     pub established_at: Millis,
     pub phase: ChildPhase,
-    /// Who asked for this child: the responder sends on it only once the peer does (RFC 7296, 2.8).
+    /// The side that requested this Child SA. The responder sends on it only after the initiator does (RFC 7296, 2.8).
     pub initiator: Side,
-    /// The child that this one replaces, by our SPI.
+    /// The inbound SPI of the Child SA that this one replaces.
     pub replaces: Option<ChildSpi>,
-    /// What may be sent now.
+    /// The outbound sequence numbers currently available.
     pub block: Block,
-    /// Every number up to this one was granted at some time and is never granted again.
+    /// The highest outbound sequence number ever granted. Numbers are never granted twice.
     pub granted: EspSeq,
     /// `None`: `replay = "bounded"`.
     pub claimed: Option<Claimed>,
 }
 
-/// Which numbers of the peer the owner of a child with `replay = "strict"` may accept: `floor + 1 ..= ceiling`. A new
-/// epoch begins above all that an older one could have accepted, so that nothing is taken in twice (CL-14).
+/// The inbound sequence numbers that the owner of a Child SA with `replay = "strict"` may accept: `floor + 1 ..=
+/// ceiling`. A new epoch starts above everything that an older one could have accepted, so no packet is accepted twice
+/// (CL-14).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claimed {
     /// Every number up to this one counts as received.
@@ -336,11 +338,11 @@ pub struct Claimed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ChildPhase {
     Live,
-    /// A newer one takes its place; still receives until it is deleted.
+    /// Replaced by a newer Child SA. It still receives until it is deleted.
     Replaced,
-    /// Our Delete for it is under way: nothing is sent on it.
+    /// A local Delete is in progress. Nothing is sent on it.
     Closing {
-        why: Why,
+        why: CloseReason,
     },
 }
 
@@ -348,7 +350,7 @@ pub enum ChildPhase {
 pub struct EspSuite {
     pub protection: Protection,
     pub esn: bool,
-    /// The group of its own key exchange, when it had one.
+    /// The group of its own key exchange (PFS), if any.
     pub group: Option<Group>,
     pub additional: AdditionalKe,
 }
@@ -394,7 +396,7 @@ impl IkeRecord {
         self.spi.segment()
     }
 
-    /// Where our messages go.
+    /// Returns the path for IKE messages.
     pub fn ike_path(&self) -> Path {
         self.mobility.map_or(self.path, |mobility| mobility.path)
     }
@@ -407,13 +409,14 @@ impl IkeRecord {
         self.children.iter().find(|child| child.spi_out == spi_out)
     }
 
-    /// Our SPI of the child that a request of ours asks for. The peer may send there as soon as it has answered.
-    pub fn asked_child(&self) -> Option<ChildSpi> {
+    /// Returns the inbound SPI of the Child SA that the outstanding request creates. The peer may use it as soon as it
+    /// responds.
+    pub fn requested_child(&self) -> Option<ChildSpi> {
         match &self.outstanding.as_ref()?.purpose {
             Purpose::Authenticate(ours) => Some(ours.child.spi_in),
             Purpose::NewChild(child) => Some(child.spi_in),
             Purpose::RekeyChild(rekey) => Some(rekey.new_spi_in),
-            Purpose::FollowUp(ours) => match &ours.half_made.sa {
+            Purpose::FollowUp(ours) => match &ours.pending.sa {
                 AgreedSa::Child(child) => Some(child.spi_in),
                 AgreedSa::Ike { .. } => None,
             },
@@ -425,7 +428,7 @@ impl IkeRecord {
         }
     }
 
-    /// (initiator's, responder's), as the header carries them.
+    /// Returns the initiator's and the responder's SPI, in header order.
     pub fn spis(&self) -> (Spi, Spi) {
         match self.initiator {
             Side::Us => (self.spi, self.peer_spi),

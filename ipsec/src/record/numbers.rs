@@ -1,4 +1,4 @@
-//! Which ESP numbers of a child its owner may send, and which it may accept: both only ever grow.
+//! The ESP sequence numbers that a Child SA's owner may send and accept. Both limits only increase.
 
 use crate::limits;
 use crate::types::{Epoch, EspSeq};
@@ -6,14 +6,13 @@ use crate::types::{Epoch, EspSeq};
 use super::{Block, ChildRecord, Claimed};
 
 impl ChildRecord {
-    /// The last number that may ever be sent: without ESN the counter must not cycle (RFC 4303, 3.3.3).
+    /// Returns the highest usable sequence number. Without ESN the counter must not cycle (RFC 4303, 3.3.3).
     pub fn last_number(&self) -> EspSeq {
         if self.suite.esn { EspSeq(u64::MAX - 1) } else { EspSeq(u64::from(u32::MAX)) }
     }
 
-    /// Grants the next `count` numbers to `epoch` and returns the block that this epoch may now use: a longer one
-    /// of the same epoch, or the first of a new epoch. Granted numbers are never granted again, whether used or
-    /// not. `None` when there are none left.
+    /// Grants the next `count` sequence numbers to `epoch` and returns its block: the existing one extended, or the
+    /// first one of a new epoch. Numbers are never granted twice, even if unused. Returns `None` if none are left.
     //= ES-9
     pub fn grant(&mut self, epoch: Epoch, count: u64) -> Option<Block> {
         let first = EspSeq(self.granted.0 + 1);
@@ -21,15 +20,15 @@ impl ChildRecord {
         if count == 0 || first > last {
             return None;
         }
-        assert!(epoch >= self.block.epoch, "blocks are granted to epochs in their order");
-        let goes_on = self.block != Block::NONE && self.block.epoch == epoch;
-        self.block = Block { epoch, first: if goes_on { self.block.first } else { first }, last };
+        assert!(epoch >= self.block.epoch, "blocks are granted in epoch order");
+        let extends = self.block != Block::NONE && self.block.epoch == epoch;
+        self.block = Block { epoch, first: if extends { self.block.first } else { first }, last };
         self.granted = last;
         Some(self.block)
     }
 
-    /// Lets the present owner accept numbers of the peer up to `upto`; what was claimed stays claimed. Nothing happens
-    /// to a child with `replay = "bounded"`.
+    /// Lets the current owner accept inbound sequence numbers up to `upto`. A claim never shrinks. Has no effect with
+    /// `replay = "bounded"`.
     //= CL-14
     pub fn claim(&mut self, upto: EspSeq) {
         let last = self.last_number();
@@ -38,9 +37,9 @@ impl ChildRecord {
         }
     }
 
-    /// A new epoch begins: whatever an older one could have accepted counts as received.
+    /// Starts the claim of a new epoch. Every number that an older epoch could have accepted counts as received.
     //= CL-14
-    pub fn claim_anew(&mut self) {
+    pub fn claim_for_new_epoch(&mut self) {
         if let Some(claimed) = &mut self.claimed {
             claimed.floor = claimed.ceiling;
         }
@@ -65,8 +64,8 @@ mod tests {
             Some(Block { epoch: Epoch(epoch), first: EspSeq(first), last: EspSeq(last) })
         };
         assert_eq!(child.grant(Epoch(3), 10), block(3, 1, 10));
-        assert_eq!(child.grant(Epoch(3), 5), block(3, 1, 15), "of one epoch: a longer block");
-        assert_eq!(child.grant(Epoch(4), 5), block(4, 16, 20), "of a new epoch: a fresh one");
+        assert_eq!(child.grant(Epoch(3), 5), block(3, 1, 15), "the same epoch extends its block");
+        assert_eq!(child.grant(Epoch(4), 5), block(4, 16, 20), "a new epoch gets a new block");
         assert_eq!(child.grant(Epoch(4), 0), None);
         child.suite.esn = false;
         child.granted = EspSeq(u64::from(u32::MAX) - 2);

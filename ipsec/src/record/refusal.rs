@@ -1,24 +1,24 @@
-//! Why a command counted for nothing: what `apply` says to a change that does not fit.
+//! The reasons for which `apply` refuses a command.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
     /// Another epoch or incarnation owns the segment.
     Deposed,
-    /// The record has changed since, or is gone, or exists already.
+    /// The record has since changed, no longer exists, or already exists.
     Stale,
-    /// An SPI, or an SPI's segment, is not the proposer's to use.
+    /// The SPI is in use, or is outside the proposer's segment.
     SpiTaken,
     /// Another client holds the inner address.
     AddressTaken,
-    /// A message ID that is not next.
+    /// The message ID is not the next one.
     OutOfOrder,
-    /// The steps do not fit the record's phase.
+    /// The steps are not valid in the record's phase.
     NotInThisPhase,
-    /// The block that was asked for does not exist: the SA's numbers are used up.
+    /// The SA's sequence numbers or message IDs are exhausted.
     Exhausted,
-    /// It names something that does not exist.
+    /// The command refers to something that does not exist.
     NotFound,
-    /// A limit of ours is reached.
+    /// A local limit has been reached.
     LimitReached,
 }
 
@@ -26,14 +26,14 @@ impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Refusal::Deposed => "another epoch owns the segment",
-            Refusal::Stale => "the record has changed meanwhile",
-            Refusal::SpiTaken => "the SPI is taken or of another segment",
+            Refusal::Stale => "the record was changed concurrently",
+            Refusal::SpiTaken => "the SPI is in use or belongs to another segment",
             Refusal::AddressTaken => "another client holds the inner address",
-            Refusal::OutOfOrder => "the message ID is not next",
+            Refusal::OutOfOrder => "the message ID is out of order",
             Refusal::NotInThisPhase => "not possible in this phase",
-            Refusal::Exhausted => "the SA's numbers are used up",
+            Refusal::Exhausted => "the SA's sequence numbers are exhausted",
             Refusal::NotFound => "no such SA",
-            Refusal::LimitReached => "a limit is reached",
+            Refusal::LimitReached => "a limit has been reached",
         })
     }
 }

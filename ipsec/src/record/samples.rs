@@ -1,6 +1,6 @@
 //! Records for tests.
 
-use crypto::certificate::{IssuerId, Link};
+use crypto::certificate::{IssuerId, PathLink};
 
 use super::*;
 use crate::policy::Identity;
@@ -50,13 +50,14 @@ pub fn record(segment: u8) -> IkeRecord {
     }
 }
 
-/// Of a peer whose certificate came from an authority below a root.
+/// A certification path with one intermediate CA.
 pub fn certified() -> CertificationPath {
-    let link = |issuer: u8, serial: &[u8]| Link { issuer: IssuerId([issuer; 32]), serial: serial.to_vec() };
+    let link =
+        |issuer: u8, serial: &[u8]| PathLink { issuer: IssuerId([issuer; 32]), serial: serial.to_vec() };
     CertificationPath { links: vec![link(1, &[7, 0]), link(2, &[9; 20])], until: 1_800_000_000 }
 }
 
-/// Of a user of a RADIUS server.
+/// A RADIUS session.
 pub fn session() -> Session {
     Session {
         id: Spi(0x0700_0000_1234_5678),
@@ -70,7 +71,7 @@ pub fn session() -> Session {
     }
 }
 
-/// A peer that says that it has another address.
+/// The state of a peer that has announced a new address.
 pub fn mobility() -> Mobility {
     let path = Path {
         local: "[2001:db8::1]:4500".parse().unwrap(),
@@ -78,7 +79,7 @@ pub fn mobility() -> Mobility {
         peer_behind_nat: false,
         we_behind_nat: false,
     };
-    Mobility { path, unproven: Some(MessageId(0)) }
+    Mobility { path, unverified: Some(MessageId(0)) }
 }
 
 pub fn routability() -> Outstanding {
@@ -123,7 +124,7 @@ pub fn child_rekey() -> Outstanding {
         nonce: vec![3; 32],
         private: Some((Group::Ecp256, Secret::from(vec![9; 32]))),
         additional: AdditionalKe::NONE,
-        crossed: Some((vec![1; 32], ChildSpi(0x0100_1003))),
+        collision: Some((vec![1; 32], ChildSpi(0x0100_1003))),
     };
     Outstanding {
         message_id: MessageId(3),
@@ -137,7 +138,7 @@ pub fn ike_rekey() -> Outstanding {
         new_spi: Spi(0x0100_0000_0000_0009),
         nonce: vec![3; 32],
         private: (Group::Modp2048, Secret::from(vec![9; 256])),
-        crossed: None,
+        collision: None,
     };
     Outstanding { message_id: MessageId(3), octets: vec![1; 90], purpose: Purpose::RekeyIke(Box::new(rekey)) }
 }
@@ -161,36 +162,40 @@ pub fn authentication() -> Outstanding {
         private: None,
         additional: AdditionalKe::NONE,
     };
-    let ours = Authentication { answer: vec![5; 200], nonce_r: vec![4; 32], int_auth: vec![], child };
+    let ours = Authentication { init_response: vec![5; 200], nonce_r: vec![4; 32], int_auth: vec![], child };
     let purpose = Purpose::Authenticate(Box::new(ours));
     Outstanding { message_id: MessageId(1), octets: vec![1; 90], purpose }
 }
 
-/// Some of the seven are none.
-fn three() -> AdditionalKe {
+/// Three additional key exchanges, with gaps among the seven slots.
+fn three_additional() -> AdditionalKe {
     AdditionalKe::first(Group::MlKem768)
         .with(4, Group::Ecp384)
         .and_then(|it| it.with(7, Group::MlKem1024))
         .unwrap()
 }
 
-/// A rekey of the IKE SA by the peer, of which one exchange is missing.
-pub fn awaited() -> Awaited {
-    let suite = IkeSuite { additional: three(), ..record(1).suite };
+/// A peer-initiated IKE SA rekey with one key exchange left.
+pub fn awaited() -> AwaitedFollowUp {
+    let suite = IkeSuite { additional: three_additional(), ..record(1).suite };
     let sa = AgreedSa::Ike { spi: Spi(0x0100_0000_0000_0009), peer_spi: Spi(0xfeed_0002), suite };
-    let secrets = SharedSecrets { first: Secret::from(vec![8; 48]), further: Secret::from(vec![9; 80]) };
-    let half_made = HalfMade { sa, nonce_i: vec![1; 32], nonce_r: vec![2; 32], secrets, done: 2 };
-    Awaited { half_made, link: vec![7; 8], since: Millis(1_700_000_000_001) }
+    let secrets = SharedSecrets { first: Secret::from(vec![8; 48]), additional: Secret::from(vec![9; 80]) };
+    let pending = PendingSa { sa, nonce_i: vec![1; 32], nonce_r: vec![2; 32], secrets, done: 2 };
+    AwaitedFollowUp { pending, link: vec![7; 8], since: Millis(1_700_000_000_001) }
 }
 
-/// Our rekey of a child, of which all additional exchanges are missing.
+/// A locally initiated Child SA rekey with all additional key exchanges left.
 pub fn follow_up() -> Outstanding {
     let keys = ChildKeys::default();
-    let child = ChildRecord { keys, suite: EspSuite { additional: three(), ..child(1).suite }, ..child(1) };
+    let child = ChildRecord {
+        keys,
+        suite: EspSuite { additional: three_additional(), ..child(1).suite },
+        ..child(1)
+    };
     let sa = AgreedSa::Child(Box::new(child));
     let secrets = SharedSecrets::of(Secret::from(vec![8; 32]));
-    let half_made = HalfMade { sa, nonce_i: vec![1; 32], nonce_r: vec![2; 32], secrets, done: 0 };
-    let follow_up = FollowUp { half_made, private: Secret::from(vec![9; 64]), crossed: Some(Spi(7)) };
+    let pending = PendingSa { sa, nonce_i: vec![1; 32], nonce_r: vec![2; 32], secrets, done: 0 };
+    let follow_up = FollowUp { pending, private: Secret::from(vec![9; 64]), collision: Some(Spi(7)) };
     Outstanding {
         message_id: MessageId(3),
         octets: vec![1; 90],

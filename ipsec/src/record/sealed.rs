@@ -1,8 +1,8 @@
-//! Replies that may leave only after their change is committed.
+//! Responses that may be sent only after their change is committed.
 
-/// Holds `T` until the change that it goes with is applied. Only the commit path (`raft::cluster`) calls `open`;
-/// a tidy test checks that no other file does. Dropping it unopened is what happens to a refused decision.
-#[must_use = "a sealed reply that nobody commits is never sent"]
+/// Holds `T` until its change is applied. Only the commit path (`raft::cluster`) calls `open`, which a tidy test
+/// enforces. If the change is refused, the value is dropped unopened.
+#[must_use = "a sealed reply is sent only if its change is committed"]
 pub struct Sealed<T>(T);
 
 impl<T> Sealed<T> {
@@ -10,7 +10,7 @@ impl<T> Sealed<T> {
         Sealed(inner)
     }
 
-    /// To be called only after the change was applied here.
+    /// Releases the value. Call this only after the change has been applied locally.
     pub fn open(self) -> T {
         self.0
     }

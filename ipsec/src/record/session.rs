@@ -1,27 +1,27 @@
-//! What a RADIUS server has to do with an IKE SA: it has let its user in, and is told what becomes of that.
+//! The RADIUS session of an IKE SA: the user's authorization and the data needed for accounting.
 
 use crate::types::{Epoch, Millis, Spi};
 
 use super::codec::pb;
 
-/// Of one user, from IKE_AUTH to the end: it goes along when the IKE SA is rekeyed, and to each next owner.
+/// One user's session, from IKE_AUTH until deletion. It survives IKE SA rekeys and changes of owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
     /// The SPI of its first IKE SA.
     pub id: Spi,
-    /// The epoch of its segment then: who serves that one tells of the beginning, and nobody else.
+    /// The segment's epoch when the session began. Only the owner in that epoch sends the accounting Start.
     pub epoch: Epoch,
-    /// The `[radius.NAME]` that has let the user in.
+    /// The `[radius.NAME]` that authorized the user.
     pub radius: String,
-    /// As the server knows the user.
+    /// The user name as the server knows it.
     pub user: Vec<u8>,
-    /// Is repeated in all that the server is told.
+    /// The Class attributes, echoed in every accounting request.
     pub class: Vec<Vec<u8>>,
     /// UTC, chosen by the proposer.
     pub since: Millis,
-    /// Where the server wants an end of it.
+    /// The end of the session, if the server set one.
     pub until: Option<Millis>,
-    /// How often the server wants to hear of it, where it has said so.
+    /// The interim accounting interval, if the server set one.
     pub interim_ms: Option<u64>,
 }
 

@@ -1,5 +1,5 @@
-//! Which configured secrets authenticated an IKE SA, so that a configuration change can tell whether it removes or
-//! replaces one of them.
+//! Records which configured secrets authenticated an IKE SA, to detect when a configuration change removes or replaces
+//! one of them.
 //!
 //! A node of an older release would drop a new field of the record and then compute another state digest. So the list is
 //! stored together with SK_pi, which is not used after IKE_AUTH (RFC 7296, 2.15) and which those nodes copy unread:
@@ -15,7 +15,7 @@ use super::IkeKeys;
 use super::codec::{DecodeError, ike_keys, pb, read_ike_keys};
 use crate::policy::{Gateway, IdKind, IdPattern, Identity, SecretKind};
 
-/// Tells an SK_pi with a list from a plain one, which is pseudorandom.
+/// Distinguishes an SK_pi with a list from a plain one, which is pseudorandom.
 const MARKER: &[u8] = b"pontoon:secrets:";
 
 /// The position of SK_pi among the encoded keys.
@@ -34,7 +34,7 @@ pub struct UsedSecret {
 }
 
 impl UsedSecret {
-    /// The secret of this kind that `gateway` selects for `peer`, or for `ppk_id` if the kind is a PPK.
+    /// Returns the secret of this kind that `gateway` selects for `peer`, or for `ppk_id` if the kind is a PPK.
     pub fn select(gateway: &Gateway, kind: SecretKind, peer: &Identity, ppk_id: &[u8]) -> Option<UsedSecret> {
         let (pattern, value) = match kind {
             SecretKind::Ppk => gateway.secret(kind, &Identity { kind: IdKind::KeyId, data: ppk_id.to_vec() }),
@@ -45,7 +45,7 @@ impl UsedSecret {
         Some(UsedSecret { kind, ppk_id: ppk_id.to_vec(), pattern: pattern.clone(), digest })
     }
 
-    /// The secret that `gateway` selects in place of this one.
+    /// Returns the secret that `gateway` selects in place of this one.
     pub fn counterpart(&self, gateway: &Gateway, peer: &Identity) -> Option<UsedSecret> {
         UsedSecret::select(gateway, self.kind, peer, &self.ppk_id)
     }

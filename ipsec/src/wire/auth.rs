@@ -1,7 +1,7 @@
 //! Authentication (RFC 7296, 3.8): `method (1) | reserved (3) | data`.
 //!
-//! A signature stands there in one of two ways: by a method that fixes all of it, or behind the name of its scheme
-//! (RFC 7427, 3):
+//! A signature is carried in one of two forms: with a method that implies the scheme, or after the identifier of its
+//! scheme (RFC 7427, 3):
 //!
 //! ```text
 //!   method 1, 9, 10   signature
@@ -20,20 +20,20 @@ pub struct Auth {
     pub data: Vec<u8>,
 }
 
-/// Signatures that a method of their own names (RFC 7296, 3.8; RFC 4754).
-const OLD: [(AuthMethod, Scheme); 3] = [
+/// The signature schemes that have their own authentication method (RFC 7296, 3.8; RFC 4754).
+const LEGACY_METHODS: [(AuthMethod, Scheme); 3] = [
     (AuthMethod::RSA_SIGNATURE, Scheme::RsaPkcs1Sha1),
     (AuthMethod::ECDSA_256, Scheme::EcdsaFixed(Hash::Sha256)),
     (AuthMethod::ECDSA_384, Scheme::EcdsaFixed(Hash::Sha384)),
 ];
 
 impl Auth {
-    /// What we verify digital signatures with. SHA-1 is not among them (RFC 8247, 3).
+    /// The hashes accepted in digital signatures. SHA-1 is excluded (RFC 8247, 3).
     //= AL-1
     pub const HASHES: [HashId; 4] = [HashId::SHA2_256, HashId::SHA2_384, HashId::SHA2_512, HashId::IDENTITY];
 
-    /// Signs `octets` in a way that the peer understands, which has announced `hashes`; without any it knows the old
-    /// methods only. `None`: nothing that this key can do.
+    /// Signs `octets` using one of the `hashes` that the peer announced, or else a legacy method. Returns `None` if the
+    /// key supports neither.
     //= IK-55
     //= EX-2
     pub fn sign(key: &SigningKey, hashes: &[HashId], octets: &[u8]) -> Option<Auth> {
@@ -45,16 +45,17 @@ impl Auth {
             data.extend(key.sign(*scheme, octets)?);
             return Some(Auth { method: AuthMethod::DIGITAL_SIGNATURE, data });
         }
-        let (method, scheme) = OLD.into_iter().find(|(_, scheme)| key.schemes().contains(scheme))?;
+        let (method, scheme) =
+            LEGACY_METHODS.into_iter().find(|(_, scheme)| key.schemes().contains(scheme))?;
         Some(Auth { method, data: key.sign(scheme, octets)? })
     }
 
-    /// The signature, and how it was made. `None`: in no way that we accept.
+    /// Returns the scheme and the signature, or `None` if the method or scheme is not accepted.
     //= IK-55
     //= AL-1
     pub fn signature(&self) -> Option<(Scheme, &[u8])> {
         if self.method != AuthMethod::DIGITAL_SIGNATURE {
-            let (_, scheme) = OLD.into_iter().find(|(method, _)| *method == self.method)?;
+            let (_, scheme) = LEGACY_METHODS.into_iter().find(|(method, _)| *method == self.method)?;
             return Some((scheme, &self.data));
         }
         let mut reader = Reader::new(&self.data);
@@ -80,7 +81,7 @@ impl Auth {
     }
 }
 
-/// What a peer must have announced to verify this scheme; `None` for those that only an old method names.
+/// Returns the hash that a peer must announce to verify `scheme`, or `None` for a legacy-only scheme.
 fn hash_of(scheme: Scheme) -> Option<HashId> {
     match scheme {
         Scheme::RsaPkcs1(hash) | Scheme::RsaPss(hash) | Scheme::Ecdsa(hash) => Some(match hash {

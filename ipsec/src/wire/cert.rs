@@ -10,11 +10,11 @@ pub struct Cert {
     pub data: Vec<u8>,
 }
 
-/// Which authorities the sender trusts: for X.509, SHA-1 hashes of their public keys, one behind the other.
+/// The CAs that the sender trusts: for X.509, the concatenated SHA-1 hashes of their public keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertReq {
     pub encoding: CertEncoding,
-    pub authorities: Vec<u8>,
+    pub ca_hashes: Vec<u8>,
 }
 
 impl Cert {
@@ -38,11 +38,11 @@ impl CertReq {
     pub fn parse(body: &[u8]) -> Result<CertReq, Malformed> {
         let mut reader = Reader::new(body);
         let encoding = CertEncoding(reader.u8()?);
-        Ok(CertReq { encoding, authorities: reader.rest().to_vec() })
+        Ok(CertReq { encoding, ca_hashes: reader.rest().to_vec() })
     }
 
     pub fn emit(&self, out: &mut Vec<u8>) {
         out.push(self.encoding.0);
-        out.extend(&self.authorities);
+        out.extend(&self.ca_hashes);
     }
 }

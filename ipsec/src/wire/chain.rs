@@ -4,12 +4,12 @@
 //!   next payload (1) | critical (1 bit), reserved | length (2), these four octets included | body
 //! ```
 //!
-//! Each payload names the type of the next one; the header, or SK, names the first. The order is free, SK is last.
-//! What we do not know is skipped, unless its sender marked it critical. Payloads of which one message can use but
-//! one are refused when they come twice: otherwise two readers could see two meanings.
+//! Each payload gives the type of the next one; the IKE header or SK gives the first. Payloads may appear in any order,
+//! but SK must be last. Unknown payloads are skipped unless marked critical. Duplicates of single-instance payloads are
+//! rejected, because two parsers could interpret them differently.
 
 use super::encrypted::Encrypted;
-use super::error::{Malformed, ParseError, SHORT};
+use super::error::{Malformed, ParseError, TRUNCATED};
 use super::fragment::Fragment;
 use super::reader::{Reader, put_length};
 use super::registry::{NotifyType, PayloadType};
@@ -19,7 +19,7 @@ use crate::spec::{IKE_HEADER_LEN, PAYLOAD_HEADER_LEN};
 
 const CRITICAL: u8 = 0x80;
 
-/// One payload with its meaning.
+/// A parsed payload.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Payload {
     Sa(Sa),
@@ -39,7 +39,7 @@ pub enum Payload {
     Eap(Eap),
 }
 
-/// Payloads in the order in which they stand in a message.
+/// The payloads of a message, in wire order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Payloads(Vec<Payload>);
 
@@ -87,7 +87,7 @@ impl Payloads {
         vendors: Vendor(Vendor)
     }
 
-    /// The first notify of this type.
+    /// Returns the first notify of this type.
     pub fn notify(&self, kind: NotifyType) -> Option<&Notify> {
         self.notifies().find(|notify| notify.kind == kind)
     }
@@ -96,8 +96,7 @@ impl Payloads {
         self.notify(kind).is_some()
     }
 
-    /// The first notify of an error type, known or not: in a response it means that the request failed
-    /// (RFC 7296, 3.10.1).
+    /// Returns the first error notify, known or not. In a response it means that the request failed (RFC 7296, 3.10.1).
     //= IK-10
     pub fn error(&self) -> Option<&Notify> {
         self.notifies().find(|notify| notify.kind.is_error())
@@ -129,15 +128,15 @@ impl Payloads {
         self.0.first().map_or(PayloadType::NONE, Payload::kind)
     }
 
-    /// Reads a chain that came out of SK; `first` is the type that SK named. An SK within is refused.
+    /// Parses the decrypted contents of SK; `first` is SK's Next Payload. A nested SK is rejected.
     pub fn parse(first: PayloadType, octets: &[u8]) -> Result<Payloads, ParseError> {
         let mut payloads = Payloads::default();
         let mut walk = Walk::new(first, octets);
         while let Some(part) = walk.step()? {
             if matches!(part.kind, PayloadType::SK | PayloadType::SKF) {
-                return Err(invalid(part.kind, Malformed("encrypted within encrypted")));
+                return Err(invalid(part.kind, Malformed("nested Encrypted payload")));
             }
-            payloads.take(&part)?;
+            payloads.push_parsed(&part)?;
         }
         walk.end()?;
         Ok(payloads)
@@ -155,15 +154,15 @@ impl Payloads {
         }
     }
 
-    /// Takes one more payload from the wire.
+    /// Parses one payload and appends it.
     //= IK-8
-    fn take(&mut self, part: &Part<'_>) -> Result<(), ParseError> {
+    fn push_parsed(&mut self, part: &Part<'_>) -> Result<(), ParseError> {
         let Some(payload) = Payload::parse(part.kind, part.body).map_err(|why| invalid(part.kind, why))?
         else {
             return if part.critical { Err(ParseError::UnsupportedCritical(part.kind.0)) } else { Ok(()) };
         };
         if payload.is_single() && self.0.iter().any(|earlier| earlier.kind() == part.kind) {
-            return Err(invalid(part.kind, Malformed("comes twice")));
+            return Err(invalid(part.kind, Malformed("duplicate")));
         }
         self.0.push(payload);
         Ok(())
@@ -206,7 +205,7 @@ impl Payload {
         }
     }
 
-    /// Reads the body of one payload; `None` for a type that we do not know.
+    /// Parses the body of one payload. Returns `None` for an unknown type.
     pub fn parse(kind: PayloadType, body: &[u8]) -> Result<Option<Payload>, Malformed> {
         Ok(Some(match kind {
             PayloadType::SA => Payload::Sa(Sa::parse(body)?),
@@ -228,7 +227,7 @@ impl Payload {
         }))
     }
 
-    /// Appends what stands behind the generic header.
+    /// Appends the body, without the generic header.
     pub fn emit_body(&self, out: &mut Vec<u8>) {
         match self {
             Payload::Sa(inner) => inner.emit(out),
@@ -247,7 +246,7 @@ impl Payload {
         }
     }
 
-    /// True for payloads of which a message has one at most.
+    /// Returns whether a message may contain at most one payload of this type.
     fn is_single(&self) -> bool {
         !matches!(
             self,
@@ -283,7 +282,7 @@ into_payload! {
     Eap => Eap
 }
 
-/// Reads the payloads of a whole message; `first` comes from its header. Stops at SK or SKF, which must be last.
+/// Parses the cleartext payloads of a message; `first` comes from its header. Stops at SK or SKF, which must be last.
 //= IK-9
 pub(crate) fn parse_clear(
     first: PayloadType,
@@ -298,7 +297,7 @@ pub(crate) fn parse_clear(
                 Some(Fragment::parse(part.next, part.body).map_err(|why| invalid(part.kind, why))?)
             }
             _ => {
-                payloads.take(&part)?;
+                payloads.push_parsed(&part)?;
                 continue;
             }
         };
@@ -316,7 +315,7 @@ fn invalid(payload: PayloadType, Malformed(what): Malformed) -> ParseError {
     ParseError::InvalidSyntax { payload, what }
 }
 
-/// Cuts a chain into its parts; what they say is not looked at here.
+/// Splits a chain into payloads without parsing their bodies.
 struct Walk<'a> {
     next: PayloadType,
     rest: &'a [u8],
@@ -344,14 +343,14 @@ impl<'a> Walk<'a> {
         }
         let fail = |why| invalid(kind, why);
         if self.left == 0 {
-            return Err(fail(Malformed("one payload too many")));
+            return Err(fail(Malformed("too many payloads")));
         }
         self.left -= 1;
         let mut reader = Reader::new(self.rest);
         let [next, flags] = reader.array().map_err(fail)?;
         let length = usize::from(reader.u16().map_err(fail)?);
         let body_len = length.checked_sub(PAYLOAD_HEADER_LEN).ok_or(fail(Malformed("length below four")))?;
-        let body = reader.take(body_len).map_err(|_| fail(SHORT))?;
+        let body = reader.take(body_len).map_err(|_| fail(TRUNCATED))?;
         self.rest = reader.rest();
         self.next = PayloadType(next);
         Ok(Some(Part { kind, next: self.next, critical: flags & CRITICAL != 0, body }))
@@ -361,7 +360,7 @@ impl<'a> Walk<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(invalid(PayloadType::NONE, Malformed("octets behind the last payload")))
+            Err(invalid(PayloadType::NONE, Malformed("trailing octets after the last payload")))
         }
     }
 }
@@ -384,14 +383,14 @@ mod tests {
 
     //= test IK-8
     #[test]
-    fn unknown_payloads_by_their_critical_bit() {
+    fn unknown_payload_is_skipped_unless_critical() {
         // 99, then a notify.
         let chain = |flags: &str| format!("29{flags}0006 abcd 00000008 00004000");
         let skipped = parse(99, &chain("00")).unwrap();
         assert_eq!(skipped.len(), 1);
         assert!(skipped.has_notify(NotifyType::INITIAL_CONTACT));
         assert_eq!(parse(99, &chain("80")), Err(ParseError::UnsupportedCritical(99)));
-        assert_eq!(parse(99, &chain("7f")).unwrap().len(), 1, "reserved bits are no critical bit");
+        assert_eq!(parse(99, &chain("7f")).unwrap().len(), 1, "reserved bits do not mean critical");
         assert_eq!(
             parse(41, "00800008 00004000").unwrap().len(),
             1,
@@ -406,11 +405,7 @@ mod tests {
         assert_eq!(syntax(parse(41, "00000003 00004000")), PayloadType::NOTIFY);
         assert_eq!(syntax(parse(41, "00000007 000040")), PayloadType::NOTIFY);
         assert_eq!(syntax(parse(41, "29000008 00004000")), PayloadType::NOTIFY, "the next one is missing");
-        assert_eq!(
-            syntax(parse(41, "00000008 00004000 00")),
-            PayloadType::NONE,
-            "octets behind the last one"
-        );
+        assert_eq!(syntax(parse(41, "00000008 00004000 00")), PayloadType::NONE, "trailing octets");
         assert_eq!(syntax(parse(0, "00")), PayloadType::NONE);
         assert_eq!(syntax(parse(41, "0000")), PayloadType::NOTIFY);
         assert!(parse(0, "").unwrap().is_empty());
@@ -430,7 +425,7 @@ mod tests {
 
     //= test IK-9
     #[test]
-    fn any_order_and_nothing_twice() {
+    fn any_order_is_accepted_and_duplicates_are_rejected() {
         let nonce = "0014 000102030405060708090a0b0c0d0e0f";
         let notify = "0008 00004000";
         assert_eq!(parse(40, &format!("2900{nonce} 0000{notify}")).unwrap().len(), 2);
@@ -452,9 +447,9 @@ mod tests {
         };
         let sk = message(46, "29000008 01020304").unwrap();
         assert_eq!(sk.encrypted, Some(Encrypted::new(PayloadType::NOTIFY, None, IKE_HEADER_LEN + 4)));
-        let behind = message(41, "2e000008 00004000 27000008 01020304").unwrap();
+        let after_notify = message(41, "2e000008 00004000 27000008 01020304").unwrap();
         assert_eq!(
-            (behind.payloads.len(), behind.encrypted.map(|sk| sk.first)),
+            (after_notify.payloads.len(), after_notify.encrypted.map(|sk| sk.first)),
             (1, Some(PayloadType::AUTH))
         );
         assert_eq!(syntax(message(46, "29000008 01020304 00000008 00004000")), PayloadType::SK);
@@ -465,7 +460,7 @@ mod tests {
 
     //= test IK-7
     #[test]
-    fn what_we_emit_has_no_reserved_bit_set() {
+    fn emit_clears_reserved_bits() {
         let payloads = Payloads::default().with(Vendor(vec![0xff])).with(Notify::bare(NotifyType::COOKIE));
         let mut out = Vec::new();
         payloads.emit(&mut out);
@@ -486,16 +481,16 @@ mod tests {
 
     //= test IK-10
     #[test]
-    fn errors_known_or_not() {
+    fn unknown_error_notify_is_an_error() {
         let with = |kind: u16| Payloads::default().with(Notify::bare(NotifyType(kind)));
         assert!(with(16384).error().is_none() && with(65535).error().is_none());
         assert_eq!(with(14).error().unwrap().kind, NotifyType::NO_PROPOSAL_CHOSEN);
-        assert_eq!(with(12345).error().unwrap().kind, NotifyType(12345), "Microsoft's private one");
+        assert_eq!(with(12345).error().unwrap().kind, NotifyType(12345), "Microsoft's private error type");
     }
 
     //= test IK-11
     #[test]
-    fn vendor_ids_of_any_content_are_taken() {
+    fn any_vendor_id_is_accepted() {
         assert_eq!(parse(43, "2b000004 00000006 dead").unwrap().vendors().count(), 2);
     }
 }

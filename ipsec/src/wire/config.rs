@@ -1,10 +1,10 @@
-//! Configuration, CP (RFC 7296, 3.15): how a client asks for and gets an inner address.
+//! The Configuration payload, CP (RFC 7296, 3.15), with which a client requests and receives an inner address.
 //!
 //! ```text
 //!   type (1) | reserved (3) | attributes: kind (2, top bit reserved) | length (2) | value
 //! ```
 //!
-//! An empty value asks for "any"; `None` stands for it. A value that is not empty must have its kind's length.
+//! An empty value requests any value and is represented as `None`. Other values must have the length of their type.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -27,16 +27,16 @@ pub enum ConfigAttribute {
     Ip4Nbns(Option<Ipv4Addr>),
     Ip4Dhcp(Option<Ipv4Addr>),
     ApplicationVersion(Vec<u8>),
-    /// With the length of the prefix.
+    /// Address and prefix length.
     Ip6Address(Option<(Ipv6Addr, u8)>),
     Ip6Dns(Option<Ipv6Addr>),
     /// Address and mask.
     Ip4Subnet(Option<(Ipv4Addr, Ipv4Addr)>),
     SupportedAttributes(Vec<Kind>),
     Ip6Subnet(Option<(Ipv6Addr, u8)>),
-    /// As a name is written, without a dot at its end (RFC 8598, 4.1).
+    /// A domain in presentation format, without a trailing dot (RFC 8598, 4.1).
     DnsDomain(Vec<u8>),
-    /// Of a kind that we do not know.
+    /// An attribute of an unknown type.
     Other {
         kind: Kind,
         value: Vec<u8>,
@@ -139,7 +139,7 @@ impl ConfigAttribute {
     }
 }
 
-const WRONG_LENGTH: Malformed = Malformed("attribute of a wrong length");
+const WRONG_LENGTH: Malformed = Malformed("invalid attribute length");
 
 fn ip4(value: &[u8]) -> Result<Option<Ipv4Addr>, Malformed> {
     fixed::<4>(value).map(|octets| octets.map(Ipv4Addr::from))
@@ -153,7 +153,7 @@ fn ip4_subnet(value: &[u8]) -> Result<Option<(Ipv4Addr, Ipv4Addr)>, Malformed> {
     Ok(fixed::<8>(value)?.map(|[a, b, c, d, rest @ ..]| (Ipv4Addr::from([a, b, c, d]), Ipv4Addr::from(rest))))
 }
 
-/// An address and the length of its prefix: 17 octets.
+/// Parses an address and a prefix length: 17 octets.
 fn ip6_prefix(value: &[u8]) -> Result<Option<(Ipv6Addr, u8)>, Malformed> {
     let Some(octets) = fixed::<17>(value)? else { return Ok(None) };
     let [address @ .., prefix] = octets;
@@ -185,7 +185,7 @@ mod tests {
     //= test IK-59
     //= test IK-60
     #[test]
-    fn attributes_and_their_lengths() {
+    fn attribute_lengths_are_validated() {
         use ConfigAttribute::*;
         let ip6: Ipv6Addr = "2001:db8::1".parse().unwrap();
         for (attribute, expected) in [
@@ -209,7 +209,7 @@ mod tests {
                 Some(SupportedAttributes(vec![Kind::INTERNAL_IP4_ADDRESS, Kind::INTERNAL_IP6_ADDRESS])),
             ),
             ("000e0003000100", None),
-            // Microsoft's private ones, and the number that older drafts gave to an expiry time.
+            // A Microsoft private attribute, and the expiry time of older drafts.
             ("5ba00000", Some(Other { kind: Kind(23456), value: vec![] })),
             ("0005000400000e10", Some(Other { kind: Kind(5), value: vec![0, 0, 14, 16] })),
             ("00010004c00002", None),

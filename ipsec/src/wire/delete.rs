@@ -1,6 +1,6 @@
 //! Delete (RFC 7296, 3.11): `protocol (1) | SPI size (1) | number of SPIs (2) | SPIs`.
 //!
-//! The SPIs are those that the sender of the payload receives on. Deleting the IKE SA itself names none.
+//! The SPIs are the sender's inbound SPIs. A Delete for the IKE SA itself has none.
 
 use super::error::Malformed;
 use super::reader::Reader;
@@ -11,11 +11,11 @@ use crate::types::ChildSpi;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delete {
-    /// The IKE SA that carries this, with all its children.
+    /// The IKE SA that carries the payload, with all its Child SAs.
     Ike,
     /// ESP SAs, by their sender's inbound SPIs.
     Esp(Vec<ChildSpi>),
-    /// AH SAs: we never have any, and answer as for unknown ones.
+    /// AH SAs. These never exist locally, so they are treated as unknown SAs.
     Ah(Vec<ChildSpi>),
 }
 
@@ -29,7 +29,7 @@ impl Delete {
         if protocol == ProtocolId::IKE {
             return match (spi_len, count, reader.is_empty()) {
                 (0, 0, true) => Ok(Delete::Ike),
-                _ => Err(Malformed("the IKE SA is deleted without an SPI")),
+                _ => Err(Malformed("an IKE SA Delete must have no SPI")),
             };
         }
         if spi_len != CHILD_SPI_LEN {
@@ -56,7 +56,7 @@ impl Delete {
             Delete::Esp(spis) => (ProtocolId::ESP, spis),
             Delete::Ah(spis) => (ProtocolId::AH, spis),
         };
-        let count = u16::try_from(spis.len()).expect("an IKE SA has far fewer children");
+        let count = u16::try_from(spis.len()).expect("an IKE SA has far fewer Child SAs");
         out.extend([protocol.0, CHILD_SPI_LEN as u8]);
         out.extend(count.to_be_bytes());
         for spi in spis {
@@ -71,7 +71,7 @@ mod tests {
 
     //= test IK-84
     #[test]
-    fn one_protocol_and_its_spi_size() {
+    fn spi_size_must_match_protocol() {
         for (body, expected) in [
             ("01000000", Some(Delete::Ike)),
             ("01040001deadbeef", None),

@@ -10,22 +10,22 @@ const HEADER_LEN: usize = 4;
 pub struct Eap {
     pub code: EapCode,
     pub identifier: u8,
-    /// Of a request or response: the type octet and its data. Success and failure have none.
+    /// The type octet and type data of a request or response. Empty for success and failure.
     pub data: Vec<u8>,
 }
 
 impl Eap {
-    /// A request or a response of a method.
+    /// Creates a request or a response.
     pub fn new(code: EapCode, identifier: u8, method: EapType, content: &[u8]) -> Eap {
         Eap { code, identifier, data: [&[method.0][..], content].concat() }
     }
 
-    /// Success or failure. `identifier` is that of the response that it answers (RFC 3748, 4.2).
+    /// Creates a success or failure. `identifier` is that of the preceding response (RFC 3748, 4.2).
     pub fn result(code: EapCode, identifier: u8) -> Eap {
         Eap { code, identifier, data: Vec::new() }
     }
 
-    /// The method of a request or response, and what it says.
+    /// Returns the type and the type data of a request or response.
     pub fn method(&self) -> Option<(EapType, &[u8])> {
         let (method, content) = self.data.split_first()?;
         Some((EapType(*method), content))
@@ -37,7 +37,7 @@ impl Eap {
         let code = EapCode(reader.u8()?);
         let identifier = reader.u8()?;
         if usize::from(reader.u16()?) != body.len() {
-            return Err(Malformed("EAP length is not the payload's"));
+            return Err(Malformed("EAP length differs from payload length"));
         }
         let data = reader.rest();
         match code {
@@ -66,7 +66,7 @@ mod tests {
 
     //= test IK-50
     #[test]
-    fn lengths_and_codes() {
+    fn eap_lengths_and_codes_are_validated() {
         for (body, fits) in [
             ("0107000501", true),
             ("0207000501", true),

@@ -1,4 +1,4 @@
-//! What EAP-TLS says (RFC 5216, 3.1 and 3.2): `flags (1) | [length of the whole (4)] | a piece of TLS`.
+//! EAP-TLS type data (RFC 5216, 3.1 and 3.2): `flags (1) | [total length (4)] | TLS data`.
 
 use super::error::Malformed;
 use super::reader::Reader;
@@ -9,22 +9,22 @@ const START: u8 = 0x20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fragment {
-    /// The server is ready to hear.
+    /// The Start flag, with which the server begins EAP-TLS.
     pub start: bool,
-    /// Others of this message follow, once this one is confirmed.
+    /// More fragments follow once this one is acknowledged.
     pub more: bool,
-    /// Of all pieces together, in the first one.
+    /// The total length of all fragments, sent in the first one.
     pub length: Option<u32>,
     pub data: Vec<u8>,
 }
 
 impl Fragment {
-    /// That there is nothing to say: a confirmation.
+    /// Returns whether this is a bare acknowledgement.
     pub fn is_empty(&self) -> bool {
         self.data.is_empty() && !self.more
     }
 
-    /// What stands behind the type octet of EAP. Some confirm without flags.
+    /// Parses the data after the EAP type octet. Some peers omit the flags in an acknowledgement.
     //= TL-1
     pub fn parse(content: &[u8]) -> Result<Fragment, Malformed> {
         let mut reader = Reader::new(content);
@@ -32,7 +32,7 @@ impl Fragment {
         let length = if flags & LENGTH != 0 { Some(reader.u32()?) } else { None };
         let data = reader.rest().to_vec();
         if length.is_some_and(|length| u32::try_from(data.len()).is_ok_and(|here| here > length)) {
-            return Err(Malformed("a piece of TLS longer than the whole"));
+            return Err(Malformed("TLS fragment exceeds the total length"));
         }
         Ok(Fragment { start: flags & START != 0, more: flags & MORE != 0, length, data })
     }
@@ -51,7 +51,7 @@ mod tests {
 
     //= test TL-1
     #[test]
-    fn flags_and_lengths() {
+    fn flags_and_lengths_round_trip() {
         let fragment =
             |start, more, length, data: &[u8]| Some(Fragment { start, more, length, data: data.to_vec() });
         for (content, expected) in [

@@ -5,8 +5,8 @@
 //!   └──── authenticated, not encrypted ────┘
 //! ```
 //!
-//! With AES-CBC and HMAC the integrity covers all but the ICV; with an AEAD the part before the IV is its associated
-//! data. Both are the business of `crypto::cipher`; here is where the parts are.
+//! With AES-CBC and HMAC the integrity check covers everything but the ICV; with an AEAD the part before the IV is the
+//! associated data. `crypto::cipher` implements both; this module handles the layout.
 
 use std::fmt;
 
@@ -20,26 +20,26 @@ use super::reader::put_length;
 use super::registry::PayloadType;
 use crate::spec::{IKE_HEADER_LEN, PAYLOAD_HEADER_LEN};
 
-/// Where the encrypted part of a message is. It is bound to the octets from which it was parsed.
+/// The location of a message's encrypted part. Valid only for the octets from which it was parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encrypted {
-    /// The type of the first payload inside; `NONE` when it is empty, or in a fragment behind the first.
+    /// The type of the first inner payload; `NONE` if there is none, or in any fragment but the first.
     pub first: PayloadType,
     /// Set when the message is one fragment of a larger one (SKF).
     pub fragment: Option<Fragment>,
-    /// The octets of the message that are authenticated only: up to the IV.
+    /// The length of the authenticated but unencrypted part, up to the IV.
     header_len: usize,
 }
 
-/// Why the inside of SK was not to be had.
+/// An error from opening an Encrypted payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenError {
-    /// Wrong integrity, or too short to have one. The message is to be forgotten: it says nothing of its sender.
+    /// The ICV is wrong or missing. The sender is unauthenticated, so the message must be dropped.
     Integrity,
-    /// A fragment: its inside is no chain of payloads.
+    /// The message is a fragment, whose content is not a complete payload chain.
     Fragment,
-    /// Integrity was right and the inside is malformed: the peer may be told.
-    Inside(ParseError),
+    /// The message is authentic but its content is malformed. The peer may be notified.
+    Inner(ParseError),
 }
 
 impl Encrypted {
@@ -48,7 +48,7 @@ impl Encrypted {
         Encrypted { first, fragment, header_len }
     }
 
-    /// Checks integrity, decrypts and reads the payloads inside. `message` is the whole message, from the IKE header.
+    /// Verifies, decrypts and parses the inner payloads. `message` is the whole message, from the IKE header on.
     //= IK-94
     //= IK-95
     //= IK-96
@@ -57,32 +57,31 @@ impl Encrypted {
             return Err(OpenError::Fragment);
         }
         let inner = self.open_octets(message, key)?;
-        Payloads::parse(self.first, &inner).map_err(OpenError::Inside)
+        Payloads::parse(self.first, &inner).map_err(OpenError::Inner)
     }
 
-    /// The same without reading the payloads: the octets between IV and padding. For SKF, whose parts make sense
-    /// only together.
+    /// Like `open`, but returns the unparsed octets between IV and padding. For SKF, which must be reassembled first.
     pub fn open_octets(&self, message: &[u8], key: &OpenKey) -> Result<Vec<u8>, OpenError> {
         let mut octets = message.to_vec();
         if octets.len() < self.header_len {
             return Err(OpenError::Integrity);
         }
         let plain = key.open(None, &mut octets, self.header_len).map_err(|_| OpenError::Integrity)?;
-        let (&pad_len, padded) = plain.split_last().ok_or(inside("has no pad length"))?;
+        let (&pad_len, padded) = plain.split_last().ok_or(inner_error("has no pad length"))?;
         let inner_len = padded
             .len()
             .checked_sub(usize::from(pad_len))
-            .ok_or(inside("padding longer than the payload"))?;
+            .ok_or(inner_error("padding longer than the payload"))?;
         Ok(padded[..inner_len].to_vec())
     }
 }
 
-fn inside(what: &'static str) -> OpenError {
-    OpenError::Inside(ParseError::InvalidSyntax { payload: PayloadType::SK, what })
+fn inner_error(what: &'static str) -> OpenError {
+    OpenError::Inner(ParseError::InvalidSyntax { payload: PayloadType::SK, what })
 }
 
-/// Seals `inner`, a chain of payloads whose first has type `first`, into a message of its own; with `fragment`, a piece
-/// of such a chain into one of several messages.
+/// Seals `inner`, a payload chain that starts with type `first`, into a message. With `fragment`, `inner` is one piece
+/// of such a chain and the message is an SKF fragment.
 //= IK-94
 //= IK-95
 //= EX-3
@@ -118,8 +117,8 @@ pub fn emit_sealed(
     Ok(message)
 }
 
-/// A message as the AUTH of both sides covers it: `inner` in clear, and lengths as if it had come so and whole (RFC 9242,
-/// 3.3.2). `message`: as it was sealed, or any of its fragments.
+/// Returns a message in the form that both AUTH payloads cover: `inner` in cleartext, with lengths as if it had been
+/// sent unencrypted and unfragmented (RFC 9242, 3.3.2). `message` is the sealed message or any of its fragments.
 //= KE-5
 pub fn in_clear(message: &[u8], first: PayloadType, inner: &[u8]) -> Vec<u8> {
     let mut octets: Vec<u8> = message.iter().copied().take(IKE_HEADER_LEN).collect();
@@ -132,15 +131,15 @@ pub fn in_clear(message: &[u8], first: PayloadType, inner: &[u8]) -> Vec<u8> {
     octets
 }
 
-/// How many octets of payloads a sealed message of `len_max` octets has room for.
-pub(super) fn room(protection: Protection, len_max: usize, fragment: bool) -> usize {
+/// Returns how many octets of payloads fit in a sealed message of `len_max` octets.
+pub(super) fn capacity(protection: Protection, len_max: usize, fragment: bool) -> usize {
     let headers = IKE_HEADER_LEN + PAYLOAD_HEADER_LEN + if fragment { Fragment::HEADER_LEN } else { 0 };
     let sealed = len_max.saturating_sub(headers + protection.iv_len() + protection.icv_len());
     let block = if protection.is_aead() { 1 } else { protection.align() };
     (sealed / block * block).saturating_sub(1)
 }
 
-/// How much padding `inner_len` octets and the pad length octet need. None with an AEAD (RFC 5282, 3).
+/// Returns the padding needed for `inner_len` octets plus the pad length octet. An AEAD needs none (RFC 5282, 3).
 fn padding(protection: Protection, inner_len: usize) -> usize {
     let block = if protection.is_aead() { 1 } else { protection.align() };
     (inner_len + 1).next_multiple_of(block) - (inner_len + 1)
@@ -149,9 +148,9 @@ fn padding(protection: Protection, inner_len: usize) -> usize {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            OpenError::Integrity => f.write_str("wrong integrity value"),
-            OpenError::Fragment => f.write_str("a fragment of a message"),
-            OpenError::Inside(why) => write!(f, "inside SK: {why}"),
+            OpenError::Integrity => f.write_str("integrity check failed"),
+            OpenError::Fragment => f.write_str("message is a fragment"),
+            OpenError::Inner(why) => write!(f, "inside SK: {why}"),
         }
     }
 }
@@ -191,7 +190,7 @@ mod tests {
         Message::parse(octets).unwrap().encrypted.unwrap().open(octets, key)
     }
 
-    /// The plaintext as the peer padded it, sealed: for contents that `emit_sealed` never makes.
+    /// Seals an already padded plaintext, to build contents that `emit_sealed` never produces.
     fn seal_raw(first: PayloadType, plain: &[u8], key: &mut SealKey) -> Vec<u8> {
         let protection = key.protection();
         let len = PAYLOAD_HEADER_LEN + protection.iv_len() + plain.len() + protection.icv_len();
@@ -211,7 +210,7 @@ mod tests {
     //= test IK-95
     //= test EX-3
     #[test]
-    fn there_and_back_with_every_protection_and_length() {
+    fn round_trip_with_every_protection_and_length() {
         for protection in Protection::all() {
             let (mut seal, key) = keys(protection);
             for vendor_len in 0..40 {
@@ -228,7 +227,7 @@ mod tests {
     //= test IK-95
     //= test IK-96
     #[test]
-    fn every_octet_is_vouched_for() {
+    fn every_octet_is_authenticated() {
         for protection in Protection::all() {
             let (mut seal, key) = keys(protection);
             let octets = message(20).seal(&mut seal).unwrap();
@@ -236,7 +235,7 @@ mod tests {
                 for bit in [0x01, 0x80] {
                     let mut bad = octets.clone();
                     bad[at] ^= bit;
-                    // Where the header itself no longer parses there is nothing to open.
+                    // If the header no longer parses, there is nothing to open.
                     let Ok(parsed) = Message::parse(&bad) else { continue };
                     let Some(encrypted) = parsed.encrypted else { continue };
                     assert_eq!(
@@ -252,7 +251,7 @@ mod tests {
         }
     }
 
-    /// The part before the IV is authenticated: another message ID, exchange or first payload is another message.
+    /// The part before the IV is authenticated, including message ID, exchange type and first payload type.
     //= test IK-95
     #[test]
     fn header_fields_cannot_be_swapped() {
@@ -267,7 +266,7 @@ mod tests {
 
     //= test IK-94
     #[test]
-    fn any_padding_of_a_valid_length_is_taken() {
+    fn any_padding_of_valid_length_is_accepted() {
         for protection in Protection::all() {
             let (mut seal, key) = keys(protection);
             let notify = [0, 0, 0, 8, 0, 0, 0x40, 0x06];
@@ -279,14 +278,14 @@ mod tests {
             let plain = [&notify[..], &[0; 7], &[16]].concat();
             let octets = seal_raw(PayloadType::NONE, &plain, &mut seal);
             assert!(
-                matches!(open(&octets, &key), Err(OpenError::Inside(_))),
+                matches!(open(&octets, &key), Err(OpenError::Inner(_))),
                 "{protection}: padding past the start"
             );
         }
     }
 
     #[test]
-    fn too_short_for_its_parts() {
+    fn truncated_encrypted_payload_is_rejected() {
         for protection in Protection::all() {
             let (_, key) = keys(protection);
             for body in 0..protection.iv_len() + protection.icv_len() + 1 {
@@ -301,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn oversized_payload_is_not_sealed() {
         let (mut seal, _) = keys(Protection::new(crypto::cipher::Cipher::AesGcm128, None).unwrap());
         assert!(message(65_530).payloads.len() == 2);
         let inner = vec![0; 65_530];

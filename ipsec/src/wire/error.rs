@@ -1,4 +1,4 @@
-//! Why octets are not a message, and what the sender may be told (RFC 7296, 2.5 and 2.21).
+//! Parse errors, and the notifies that may be sent in response (RFC 7296, 2.5 and 2.21).
 
 use std::fmt;
 
@@ -10,22 +10,22 @@ use crate::spec::IKE_VERSION;
 pub enum ParseError {
     /// Shorter than an IKE header.
     Truncated,
-    /// The header's Length is not the number of octets that came.
-    Length { told: u32, came: usize },
-    /// Longer than we take.
+    /// The header's Length differs from the number of octets received.
+    Length { declared: u32, received: usize },
+    /// Longer than `IKE_MESSAGE_LEN_MAX`.
     Oversized,
     /// A major version other than 2.
     UnsupportedVersion(u8),
     /// The initiator's SPI is zero.
     ZeroSpi,
-    /// A payload type that we do not know, marked critical.
+    /// An unknown payload type, marked critical.
     UnsupportedCritical(u8),
     /// A payload contradicts its own lengths, counts or allowed values.
     InvalidSyntax { payload: PayloadType, what: &'static str },
 }
 
 impl ParseError {
-    /// What may be answered. Nothing to octets that are not even a message of ours to judge: those are dropped.
+    /// Returns the notify to respond with, or `None` if the datagram must be dropped silently.
     //= IK-3
     //= IK-6
     //= IK-8
@@ -46,7 +46,7 @@ impl ParseError {
         }
     }
 
-    /// A metric label.
+    /// Returns the metric label.
     pub fn name(&self) -> &'static str {
         match self {
             ParseError::Truncated => "truncated",
@@ -64,8 +64,10 @@ impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ParseError::Truncated => f.write_str("shorter than an IKE header"),
-            ParseError::Length { told, came } => write!(f, "header tells {told} octets, {came} came"),
-            ParseError::Oversized => f.write_str("longer than we take"),
+            ParseError::Length { declared, received } => {
+                write!(f, "header length is {declared} octets, received {received}")
+            }
+            ParseError::Oversized => f.write_str("message too long"),
             ParseError::UnsupportedVersion(major) => write!(f, "IKE version {major}"),
             ParseError::ZeroSpi => f.write_str("the initiator's SPI is zero"),
             ParseError::UnsupportedCritical(kind) => write!(f, "unknown critical payload {kind}"),
@@ -76,11 +78,11 @@ impl fmt::Display for ParseError {
 
 impl std::error::Error for ParseError {}
 
-/// What a payload's parser says; the chain adds which payload it was.
+/// An error from a payload parser. The chain parser adds the payload type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
-pub(crate) const SHORT: Malformed = Malformed("ends early");
+pub(crate) const TRUNCATED: Malformed = Malformed("truncated");
 
 #[cfg(test)]
 mod tests {
@@ -88,19 +90,19 @@ mod tests {
 
     //= test IK-3
     #[test]
-    fn what_the_sender_is_told() {
-        let told = |error: ParseError| error.notify().map(|n| (n.kind, n.data));
+    fn errors_map_to_notifies() {
+        let declared = |error: ParseError| error.notify().map(|n| (n.kind, n.data));
         assert_eq!(
-            told(ParseError::UnsupportedVersion(3)),
+            declared(ParseError::UnsupportedVersion(3)),
             Some((NotifyType::INVALID_MAJOR_VERSION, vec![2]))
         );
-        assert_eq!(told(ParseError::UnsupportedVersion(1)), None);
+        assert_eq!(declared(ParseError::UnsupportedVersion(1)), None);
         assert_eq!(
-            told(ParseError::UnsupportedCritical(99)),
+            declared(ParseError::UnsupportedCritical(99)),
             Some((NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD, vec![99]))
         );
         let syntax = ParseError::InvalidSyntax { payload: PayloadType::SA, what: "x" };
-        assert_eq!(told(syntax), Some((NotifyType::INVALID_SYNTAX, vec![])));
-        assert_eq!(told(ParseError::Length { told: 1, came: 2 }), None);
+        assert_eq!(declared(syntax), Some((NotifyType::INVALID_SYNTAX, vec![])));
+        assert_eq!(declared(ParseError::Length { declared: 1, received: 2 }), None);
     }
 }

@@ -4,17 +4,17 @@
 //!   SPI (4) | sequence number, low half (4) | IV | ciphertext of: inner packet, padding, pad length, next header | ICV
 //! ```
 //!
-//! Where IV and ICV end depends on the SA, so the view of the outside stops at the sequence number, and that of the
-//! inside starts with what was decrypted.
+//! The lengths of IV and ICV depend on the SA, so `Packet` stops at the sequence number and `ParsedTrailer` parses the
+//! decrypted plaintext.
 
 use super::DropReason;
 use crate::spec::{ESP_HEADER_LEN, ESP_TRAILER_LEN};
 use crate::types::ChildSpi;
 
-/// The shortest packet of any suite that we do: header, IV of 8, one block of 4, ICV of 16.
+/// The minimum packet length over all supported suites: header, 8-octet IV, one 4-octet block, 16-octet ICV.
 pub const PACKET_LEN_MIN: usize = ESP_HEADER_LEN + 8 + 4 + 16;
 
-/// The part of a packet that is in clear.
+/// The cleartext header of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
     spi: ChildSpi,
@@ -40,7 +40,7 @@ impl Packet {
         self.spi
     }
 
-    /// The low half of the sequence number.
+    /// Returns the low half of the sequence number.
     pub fn seq_low(&self) -> u32 {
         self.seq_low
     }
@@ -52,23 +52,23 @@ impl Packet {
     }
 }
 
-/// What stood inside: the payload without padding, and what it is.
+/// The parsed ESP trailer: the length and the protocol of the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Inside {
-    /// Octets of the payload at the front of the plaintext.
+pub struct ParsedTrailer {
+    /// The payload length without padding. The payload starts the plaintext.
     pub len: usize,
     pub next_header: u8,
 }
 
-impl Inside {
-    /// Reads the trailer of a decrypted packet. Padding is 1, 2, 3 … (RFC 4303, 2.4); `None` when it is not, or is
-    /// longer than what is there. Integrity was right by then, so this is a fault of the peer.
+impl ParsedTrailer {
+    /// Parses the trailer of a decrypted packet. Returns `None` unless the padding is 1, 2, 3 … (RFC 4303, 2.4) and
+    /// fits in the plaintext. The packet is already authenticated, so that is an error by the peer.
     //= ES-2
-    pub fn of(plain: &[u8]) -> Option<Inside> {
+    pub fn parse(plain: &[u8]) -> Option<ParsedTrailer> {
         let (rest, &[pad_len, next_header]) = plain.split_last_chunk::<ESP_TRAILER_LEN>()?;
         let len = rest.len().checked_sub(usize::from(pad_len))?;
         let counts = rest[len..].iter().zip(1u8..).all(|(&octet, count)| octet == count);
-        counts.then_some(Inside { len, next_header })
+        counts.then_some(ParsedTrailer { len, next_header })
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
 
     //= test ES-2
     #[test]
-    fn trailers() {
+    fn trailer_padding_is_validated() {
         for (plain, expected) in [
             (&[9, 9, 1, 2, 2, 4][..], Some((2, 4))),
             (&[9, 9, 0, 41], Some((2, 41))),
@@ -90,13 +90,13 @@ mod tests {
             (&[4], None),
             (&[], None),
         ] {
-            let inside = Inside::of(plain).map(|inside| (inside.len, inside.next_header));
-            assert_eq!(inside, expected, "{plain:?}");
+            let trailer = ParsedTrailer::parse(plain).map(|trailer| (trailer.len, trailer.next_header));
+            assert_eq!(trailer, expected, "{plain:?}");
         }
     }
 
     #[test]
-    fn header_there_and_back() {
+    fn header_round_trips() {
         let mut packet = [0; PACKET_LEN_MIN];
         let (front, _) = packet.split_first_chunk_mut().unwrap();
         Packet::write(ChildSpi(0xdead_beef), 7, front);

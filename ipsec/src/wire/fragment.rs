@@ -1,17 +1,17 @@
-//! Encrypted Fragment payloads, SKF (RFC 7383): their header, and the message that they make together.
+//! Encrypted Fragment payloads, SKF (RFC 7383): header parsing and reassembly.
 //!
 //! ```text
 //!   generic header | fragment number (2) | total fragments (2) | IV | ciphertext | ICV
 //!                                                                     └─ a piece of the chain of payloads
 //! ```
 //!
-//! The sender cuts what it would have encrypted, and seals every piece by itself. So each is judged alone, and what
-//! nobody vouches for never gets near the others.
+//! The sender splits the plaintext and seals each piece separately. Each fragment is therefore authenticated on its
+//! own, and forged fragments never reach reassembly.
 
 use super::error::Malformed;
 use super::reader::Reader;
 use super::registry::PayloadType;
-use crate::limits::{FRAGMENTS_MAX, GATHERED_LEN_MAX};
+use crate::limits::{FRAGMENTS_MAX, REASSEMBLED_LEN_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fragment {
@@ -23,19 +23,19 @@ pub struct Fragment {
 impl Fragment {
     pub(crate) const HEADER_LEN: usize = 4;
 
-    /// `first` is the Next Payload of SKF: the type of the first payload inside, told by the first fragment only.
+    /// `first` is the Next Payload of SKF: the type of the first inner payload, set only in the first fragment.
     //= IK-107
     pub fn parse(first: PayloadType, body: &[u8]) -> Result<Fragment, Malformed> {
         let mut reader = Reader::new(body);
         let fragment = Fragment { number: reader.u16()?, total: reader.u16()? };
         if fragment.number == 0 || fragment.number > fragment.total {
-            return Err(Malformed("fragment number outside of one to total"));
+            return Err(Malformed("fragment number out of range"));
         }
         if fragment.total > FRAGMENTS_MAX {
             return Err(Malformed("too many fragments"));
         }
         if fragment.number > 1 && first != PayloadType::NONE {
-            return Err(Malformed("a later fragment names a payload"));
+            return Err(Malformed("Next Payload set in a non-first fragment"));
         }
         Ok(fragment)
     }
@@ -46,50 +46,50 @@ impl Fragment {
     }
 }
 
-/// The pieces of one message, as they come in. Only those whose integrity was right get here.
+/// The authenticated fragments of one message received so far.
 #[derive(Debug)]
-pub struct Gathering {
+pub struct Reassembly {
     first: PayloadType,
     pieces: Vec<Option<Vec<u8>>>,
     len: usize,
 }
 
-impl Gathering {
-    /// For the message that `fragment` belongs to.
-    pub fn new(fragment: Fragment) -> Gathering {
+impl Reassembly {
+    /// Creates the reassembly buffer for the message that `fragment` belongs to.
+    pub fn new(fragment: Fragment) -> Reassembly {
         let pieces = vec![None; usize::from(fragment.total)];
-        Gathering { first: PayloadType::NONE, pieces, len: 0 }
+        Reassembly { first: PayloadType::NONE, pieces, len: 0 }
     }
 
-    /// Octets of memory, about.
+    /// Returns the approximate memory use in bytes.
     pub fn cost(&self) -> usize {
         self.len + size_of_val(self.pieces.as_slice())
     }
 
-    /// False for what is there already, and for one of a message cut into fewer pieces: its sender has cut it smaller
-    /// since (RFC 7383, 2.6). To be asked before it is decrypted.
+    /// Returns false for a duplicate, and for a fragment with a lower total, because the sender has since refragmented
+    /// the message (RFC 7383, 2.6). Call this before decrypting.
     //= IK-108
-    pub fn wants(&self, fragment: Fragment) -> bool {
+    pub fn accepts(&self, fragment: Fragment) -> bool {
         let (total, at) = (usize::from(fragment.total), usize::from(fragment.number) - 1);
         let missing = self.pieces.get(at).is_some_and(Option::is_none);
         total > self.pieces.len() || total == self.pieces.len() && missing
     }
 
-    /// Takes one that `wants` has agreed to; `first` is the payload type that it names. Gives the whole chain of payloads
-    /// with its first type once nothing is missing. An error: the message is longer than we take.
+    /// Adds a fragment that passed `accepts`; `first` is its Next Payload. Returns the first type and the whole payload
+    /// chain once complete. Fails if the message exceeds the size limit.
     //= IK-107
     //= IK-108
-    pub fn take(
+    pub fn insert(
         &mut self,
         fragment: Fragment,
         first: PayloadType,
         piece: Vec<u8>,
     ) -> Result<Option<(PayloadType, Vec<u8>)>, Malformed> {
         if usize::from(fragment.total) != self.pieces.len() {
-            *self = Gathering::new(fragment);
+            *self = Reassembly::new(fragment);
         }
-        if self.len + piece.len() > GATHERED_LEN_MAX {
-            return Err(Malformed("longer than we take"));
+        if self.len + piece.len() > REASSEMBLED_LEN_MAX {
+            return Err(Malformed("reassembled message too long"));
         }
         if fragment.number == 1 {
             self.first = first;
@@ -107,7 +107,7 @@ mod tests {
 
     //= test IK-107
     #[test]
-    fn numbers_and_totals() {
+    fn fragment_number_and_total_are_validated() {
         for (first, number, total, fits) in [
             (PayloadType::IDi, 1, 1, true),
             (PayloadType::IDi, 1, FRAGMENTS_MAX, true),
@@ -133,44 +133,47 @@ mod tests {
 
     //= test IK-108
     #[test]
-    fn pieces_come_in_any_order_and_each_once() {
-        let mut gathering = Gathering::new(Fragment { number: 2, total: 3 });
+    fn fragments_are_accepted_once_in_any_order() {
+        let mut reassembly = Reassembly::new(Fragment { number: 2, total: 3 });
         for number in [2, 3] {
             let (fragment, first, octets) = piece(number, 3, 2);
-            assert!(gathering.wants(fragment));
-            assert_eq!(gathering.take(fragment, first, octets), Ok(None));
-            assert!(!gathering.wants(fragment), "a second copy is not even decrypted");
+            assert!(reassembly.accepts(fragment));
+            assert_eq!(reassembly.insert(fragment, first, octets), Ok(None));
+            assert!(!reassembly.accepts(fragment), "a duplicate is rejected before decryption");
         }
         let (fragment, first, octets) = piece(1, 3, 1);
         assert_eq!(
-            gathering.take(fragment, first, octets),
+            reassembly.insert(fragment, first, octets),
             Ok(Some((PayloadType::IDi, vec![1, 2, 2, 3, 3])))
         );
     }
 
-    /// The sender found its packets too long for the path and cuts the same message smaller.
+    /// The sender finds its fragments too large for the path and refragments the message.
     //= test IK-108
     #[test]
-    fn a_message_cut_smaller_replaces_the_one_before() {
-        let mut gathering = Gathering::new(Fragment { number: 1, total: 2 });
+    fn refragmented_message_replaces_earlier_fragments() {
+        let mut reassembly = Reassembly::new(Fragment { number: 1, total: 2 });
         let (fragment, first, octets) = piece(1, 2, 100);
-        assert_eq!(gathering.take(fragment, first, octets), Ok(None));
+        assert_eq!(reassembly.insert(fragment, first, octets), Ok(None));
         for number in 1..=3 {
             let (fragment, first, octets) = piece(number, 3, 60);
-            assert!(gathering.wants(fragment));
-            let whole = gathering.take(fragment, first, octets).unwrap();
+            assert!(reassembly.accepts(fragment));
+            let whole = reassembly.insert(fragment, first, octets).unwrap();
             assert_eq!(whole.map(|(_, octets)| octets.len()), (number == 3).then_some(180));
         }
-        assert!(!gathering.wants(Fragment { number: 2, total: 2 }), "a late one of the larger cut");
+        assert!(
+            !reassembly.accepts(Fragment { number: 2, total: 2 }),
+            "a late fragment with the old total is rejected"
+        );
     }
 
     //= test IK-108
     #[test]
-    fn a_message_has_a_longest_length() {
-        let (fragment, first, octets) = piece(1, 2, GATHERED_LEN_MAX);
-        let mut gathering = Gathering::new(fragment);
-        assert_eq!(gathering.take(fragment, first, octets), Ok(None));
+    fn reassembled_length_is_limited() {
+        let (fragment, first, octets) = piece(1, 2, REASSEMBLED_LEN_MAX);
+        let mut reassembly = Reassembly::new(fragment);
+        assert_eq!(reassembly.insert(fragment, first, octets), Ok(None));
         let (fragment, first, octets) = piece(2, 2, 1);
-        assert!(gathering.take(fragment, first, octets).is_err());
+        assert!(reassembly.insert(fragment, first, octets).is_err());
     }
 }

@@ -4,7 +4,7 @@
 //!   initiator's SPI (8) | responder's SPI (8) | next payload | version | exchange | flags | message ID (4) | length (4)
 //! ```
 //!
-//! Next payload and length follow from what stands behind it, so they are no fields here.
+//! Next Payload and Length are derived from the payloads, so `Header` has no fields for them.
 
 use super::error::ParseError;
 use super::reader::Reader;
@@ -24,25 +24,25 @@ pub struct Header {
     pub exchange: ExchangeType,
     /// Sent by the original initiator of the IKE SA.
     pub initiator: bool,
-    /// Answers a request with the same message ID.
+    /// Set in the response to the request with the same message ID.
     pub response: bool,
     pub message_id: MessageId,
 }
 
 impl Header {
-    /// Reads the header of a whole message and checks what it says of it. Returns the type of the first payload too.
+    /// Parses and validates the header of a whole message. Also returns the type of the first payload.
     //= IK-2
     //= IK-3
     //= IK-4
     //= IK-6
     pub fn parse(message: &[u8]) -> Result<(Header, PayloadType), ParseError> {
         let (header, rest) = Header::read(message).ok_or(ParseError::Truncated)?;
-        let (major, told) = (rest.version >> 4, rest.length);
+        let (major, declared) = (rest.version >> 4, rest.length);
         if major != IKE_MAJOR {
             return Err(ParseError::UnsupportedVersion(major));
         }
-        if u32::try_from(message.len()) != Ok(told) {
-            return Err(ParseError::Length { told, came: message.len() });
+        if u32::try_from(message.len()) != Ok(declared) {
+            return Err(ParseError::Length { declared, received: message.len() });
         }
         if message.len() > IKE_MESSAGE_LEN_MAX {
             return Err(ParseError::Oversized);
@@ -53,28 +53,28 @@ impl Header {
         Ok((header, rest.next_payload))
     }
 
-    /// Reads the fields without judging them: to find the SA of a message, and to answer an unknown version.
-    /// `None` when it is shorter than a header.
+    /// Reads the fields without validating them, to find a message's SA or respond to an unknown version. Returns
+    /// `None` if `message` is shorter than a header.
     pub fn peek(message: &[u8]) -> Option<Header> {
         Header::read(message).map(|(header, _)| header)
     }
 
-    /// The SPI that the receiver of this message chose; zero in the first request of IKE_SA_INIT.
+    /// Returns the SPI chosen by the receiver of this message; zero in the first IKE_SA_INIT request.
     pub fn receiver_spi(&self) -> Spi {
         if self.initiator { self.spi_r } else { self.spi_i }
     }
 
-    /// The SPI that the sender of this message chose.
+    /// Returns the SPI chosen by the sender of this message.
     pub fn sender_spi(&self) -> Spi {
         if self.initiator { self.spi_i } else { self.spi_r }
     }
 
-    /// The header of the answer to this request: same SPIs, exchange and message ID.
+    /// Returns the header of the response to this request: same SPIs, exchange and message ID.
     pub fn reply(&self) -> Header {
         Header { initiator: !self.initiator, response: true, ..*self }
     }
 
-    /// Appends the header; `finish` writes the length once the rest is known.
+    /// Appends the header. `set_length` fills in the length once the message is complete.
     //= IK-4
     pub fn emit(&self, first: PayloadType, out: &mut Vec<u8>) {
         let flags = if self.initiator { IKE_FLAG_INITIATOR } else { 0 }
@@ -111,15 +111,15 @@ struct Rest {
     length: u32,
 }
 
-/// The Length that the message at the start of `octets` tells; `None` when they are shorter than a header.
-pub(crate) fn told_length(octets: &[u8]) -> Option<usize> {
+/// Returns the Length field of the message at the start of `octets`, or `None` if the header is truncated.
+pub(crate) fn declared_length(octets: &[u8]) -> Option<usize> {
     let (_, rest) = Header::read(octets)?;
     usize::try_from(rest.length).ok()
 }
 
-/// Writes the Length of a message that is complete.
+/// Writes the Length field of a complete message.
 pub(crate) fn set_length(message: &mut [u8]) {
-    let length = u32::try_from(message.len()).expect("what we emit is far below 64 KiB");
+    let length = u32::try_from(message.len()).expect("emitted messages are far below 64 KiB");
     message[AT_LENGTH..AT_LENGTH + 4].copy_from_slice(&length.to_be_bytes());
 }
 
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn emitted_octets() {
+    fn header_emits_expected_octets() {
         assert_eq!(hex::encode(emitted()), "010203040506070811121314151617182e202308000000010000001c");
         assert_eq!(Header::parse(&emitted()), Ok((HEADER, PayloadType::SK)));
     }
@@ -153,7 +153,7 @@ mod tests {
     //= test IK-3
     //= test IK-6
     #[test]
-    fn what_is_refused() {
+    fn invalid_headers_are_rejected() {
         let refused = |at: usize, octets: &[u8], error: ParseError| {
             let mut message = emitted();
             message[at..at + octets.len()].copy_from_slice(octets);
@@ -162,8 +162,8 @@ mod tests {
         refused(0, &[0; 8], ParseError::ZeroSpi);
         refused(17, &[0x30], ParseError::UnsupportedVersion(3));
         refused(17, &[0x10], ParseError::UnsupportedVersion(1));
-        refused(24, &[0, 0, 0, 29], ParseError::Length { told: 29, came: 28 });
-        refused(24, &[0, 0, 0, 27], ParseError::Length { told: 27, came: 28 });
+        refused(24, &[0, 0, 0, 29], ParseError::Length { declared: 29, received: 28 });
+        refused(24, &[0, 0, 0, 27], ParseError::Length { declared: 27, received: 28 });
         assert_eq!(Header::parse(&emitted()[..27]), Err(ParseError::Truncated));
         let mut long = emitted();
         long.resize(IKE_MESSAGE_LEN_MAX + 1, 0);
@@ -177,13 +177,13 @@ mod tests {
     fn minor_version_and_unused_flags_are_ignored() {
         let mut message = emitted();
         message[17] = 0x2f;
-        message[19] |= 0xd7; // all but I and R, the version flag among them
+        message[19] |= 0xd7; // all but I and R, including the version flag
         assert_eq!(Header::parse(&message), Ok((HEADER, PayloadType::SK)));
     }
 
     //= test IK-4
     #[test]
-    fn flags_and_spis_of_both_directions() {
+    fn reply_swaps_flags_and_spi_roles() {
         assert_eq!(HEADER.receiver_spi(), HEADER.spi_r);
         let reply = HEADER.reply();
         assert!(reply.response && !reply.initiator && reply.message_id == HEADER.message_id);

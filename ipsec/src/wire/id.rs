@@ -1,6 +1,6 @@
 //! Identification, IDi and IDr (RFC 7296, 3.5): `type (1) | reserved (3) | identity`.
 //!
-//! The AUTH value covers the body as its sender wrote it, reserved octets included, so they are kept.
+//! AUTH covers the body exactly as sent, so the reserved octets are preserved.
 
 use super::error::Malformed;
 use super::reader::Reader;
@@ -20,7 +20,7 @@ impl Id {
         Id { kind: IdType(identity.kind as u8), reserved: [0; 3], data: identity.data.clone() }
     }
 
-    /// The identity; `None` for a type that we do not accept.
+    /// Returns the identity, or `None` for an unsupported type.
     //= IK-46
     pub fn identity(&self) -> Option<Identity> {
         let kind = match self.kind {
@@ -35,7 +35,7 @@ impl Id {
         Some(Identity { kind, data: self.data.clone() })
     }
 
-    /// The octets that AUTH covers: all behind the generic header (RFC 7296, 2.15, RestOfInitIDPayload).
+    /// Returns the octets that AUTH covers: everything after the generic header (RFC 7296, 2.15, RestOfInitIDPayload).
     pub fn body(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(4 + self.data.len());
         self.emit(&mut out);
@@ -53,7 +53,7 @@ impl Id {
             _ => !data.is_empty() && data.len() <= IDENTITY_LEN_MAX,
         };
         if !fits {
-            return Err(Malformed("identity of a wrong length"));
+            return Err(Malformed("invalid identity length"));
         }
         Ok(Id { kind, reserved, data: data.to_vec() })
     }
@@ -71,7 +71,7 @@ mod tests {
 
     //= test IK-46
     #[test]
-    fn every_accepted_type_there_and_back() {
+    fn supported_id_types_round_trip() {
         for (kind, number, data) in [
             (IdKind::Ipv4, 1, vec![192, 0, 2, 1]),
             (IdKind::Fqdn, 2, b"gw.example.org".to_vec()),
@@ -92,10 +92,10 @@ mod tests {
         }
     }
 
-    /// The peer's AUTH is computed over the octets that it sent, whatever it put into the reserved ones.
+    /// The peer computes AUTH over the octets that it sent, including any non-zero reserved octets.
     //= test IK-42
     #[test]
-    fn reserved_octets_stay_for_auth() {
+    fn reserved_octets_are_preserved_for_auth() {
         let body = [2, 7, 8, 9, b'x'];
         assert_eq!(Id::parse(&body).unwrap().body(), body);
     }

@@ -1,6 +1,6 @@
 //! Key Exchange (RFC 7296, 3.4): `group (2) | reserved (2) | public value`.
 //!
-//! Whether the value fits the group is checked where it is used, by `crypto::kex` (RFC 6989, RFC 8031).
+//! `crypto::kex` validates the public value when it is used (RFC 6989, RFC 8031).
 
 use crypto::kex::Group;
 

@@ -1,4 +1,4 @@
-//! Bytes and their meaning: IKEv2 messages (RFC 7296, 3) and ESP packets (RFC 4303, 2).
+//! Wire formats: IKEv2 messages (RFC 7296, 3) and ESP packets (RFC 4303, 2).
 //!
 //! ```text
 //!   datagram ─ classify ─┬─ Esp       ─ esp::Packet
@@ -8,10 +8,10 @@
 //!                                                            └─ encrypted (SK) ─ open ─ chain again
 //! ```
 //!
-//! Every payload has the same skeleton: a type with the meaning, `parse(body)` from the octets after the generic
-//! header, and `emit(out)` that appends them. Parsing is strict (each length against its parent, each count against
-//! `limits`), and returns an error for any octets that it does not take; nothing here panics on input, and nothing
-//! knows an SA. Anything emitted parses back to an equal value.
+//! Every payload has a type, a `parse(body)` for the octets after the generic header, and an `emit(out)` that appends
+//! them. Parsing is strict: each length is checked against its parent and each count against `limits`, and trailing
+//! octets are an error. This module never panics on input and has no SA state. Anything emitted parses back to an equal
+//! value.
 
 pub mod auth;
 pub mod cert;
@@ -46,11 +46,11 @@ pub use delete::Delete;
 pub use eap::Eap;
 pub use encrypted::{Encrypted, OpenError, in_clear};
 pub use error::ParseError;
-pub use fragment::{Fragment, Gathering};
+pub use fragment::{Fragment, Reassembly};
 pub use header::Header;
 pub use id::Id;
 pub use ke::Ke;
-pub use message::{Message, each};
+pub use message::{Message, split_messages};
 pub use nonce::Nonce;
 pub use notify::Notify;
 pub use registry::*;
@@ -63,19 +63,19 @@ use crate::limits::IKE_MESSAGE_LEN_MAX;
 use crate::spec::{IKE_HEADER_LEN, NAT_KEEPALIVE, NON_ESP_MARKER};
 use crate::types::ChildSpi;
 
-/// Which of our two UDP ports a datagram came to.
+/// The local UDP port on which a datagram arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Port {
-    /// 500: IKE and nothing else.
+    /// 500: IKE only.
     Ike,
-    /// 4500: IKE behind the non-ESP marker, ESP, keepalives.
+    /// 4500: IKE after the non-ESP marker, ESP, and keepalives.
     NatT,
 }
 
-/// What a UDP datagram is, by its first octets.
+/// The kind of a UDP datagram, determined from its first octets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// An IKE message that starts at octet `at` (behind the marker on port 4500).
+    /// An IKE message that starts at offset `at` (after the marker on port 4500).
     Ike {
         at: usize,
     },
@@ -83,24 +83,24 @@ pub enum Class {
     Esp {
         spi: ChildSpi,
     },
-    /// A NAT keepalive: keeps a mapping in the peer's NAT, says nothing to us.
+    /// A NAT keepalive. It only refreshes the mapping in the peer's NAT.
     Keepalive,
     Drop(DropReason),
 }
 
-/// Why a datagram is none of the above.
+/// The reason for dropping a datagram during classification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DropReason {
     Empty,
-    /// Too short to tell what it is.
+    /// Too short to classify.
     Runt,
     /// Shorter than an IKE header.
     IkeTruncated,
     /// Longer than `limits::IKE_MESSAGE_LEN_MAX`.
     IkeOversized,
-    /// Shorter than an ESP packet can be.
+    /// Shorter than the minimum ESP packet.
     EspTruncated,
-    /// An ESP SPI from 1 to 255, which no SA has.
+    /// An ESP SPI in the reserved range 1 to 255.
     EspReservedSpi,
 }
 
@@ -114,7 +114,7 @@ impl DropReason {
         DropReason::EspReservedSpi,
     ];
 
-    /// A metric label.
+    /// Returns the metric label.
     pub fn name(self) -> &'static str {
         match self {
             DropReason::Empty => "empty",
@@ -127,7 +127,7 @@ impl DropReason {
     }
 }
 
-/// Tells what a datagram is without looking further than its first octets and its length (RFC 3948, 2).
+/// Classifies a datagram by its first octets and its length (RFC 3948, 2).
 //= IK-12
 //= IK-98
 //= ES-1
@@ -151,7 +151,7 @@ pub fn classify(port: Port, datagram: &[u8]) -> Class {
     classify_esp(datagram)
 }
 
-/// The same for a packet of IP protocol 50, which is ESP or nothing.
+/// Classifies a packet of IP protocol 50, which is either ESP or dropped.
 pub fn classify_esp(packet: &[u8]) -> Class {
     match esp::Packet::new(packet) {
         Ok(packet) => Class::Esp { spi: packet.spi() },
@@ -176,7 +176,7 @@ mod tests {
     //= test ES-1
     //= test ES-28
     #[test]
-    fn datagrams_by_port_and_first_octets() {
+    fn datagrams_are_classified_by_port_and_first_octets() {
         let zeros = |n: usize| vec![0u8; n];
         let esp = |spi: u32, n: usize| [&spi.to_be_bytes()[..], &vec![1; n - 4]].concat();
         for (port, datagram, class) in [

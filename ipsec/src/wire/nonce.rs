@@ -10,16 +10,16 @@ use crate::spec::{NONCE_LEN_MAX, NONCE_LEN_MIN};
 pub struct Nonce(pub Vec<u8>);
 
 impl Nonce {
-    /// Enough for every PRF that we do: half of 512 bit.
+    /// Sufficient for every supported PRF: half of 512 bits.
     const LEN: usize = 32;
 
-    /// A fresh random nonce.
+    /// Generates a random nonce.
     //= IK-25
     pub fn random(rng: &mut dyn Rng) -> Nonce {
         Nonce(rng.vec(Nonce::LEN))
     }
 
-    /// True when it is long enough for the PRF that was negotiated.
+    /// Returns whether the nonce is long enough for `prf`.
     //= IK-25
     pub fn fits(&self, prf: Prf) -> bool {
         self.0.len() * 2 >= prf.key_len()
@@ -30,7 +30,7 @@ impl Nonce {
         if (NONCE_LEN_MIN..=NONCE_LEN_MAX).contains(&body.len()) {
             Ok(Nonce(body.to_vec()))
         } else {
-            Err(Malformed("nonce of a wrong length"))
+            Err(Malformed("invalid nonce length"))
         }
     }
 
@@ -46,7 +46,7 @@ mod tests {
 
     //= test IK-25
     #[test]
-    fn lengths() {
+    fn nonce_length_is_validated() {
         for (len, fits) in [(0, false), (15, false), (16, true), (256, true), (257, false)] {
             assert_eq!(Nonce::parse(&vec![7; len]).is_ok(), fits, "{len}");
         }
@@ -55,7 +55,7 @@ mod tests {
 
     //= test IK-25
     #[test]
-    fn ours_fit_every_prf_and_differ() {
+    fn random_nonces_differ_and_fit_every_prf() {
         let mut rng = SeededRng::new(1);
         let (a, b) = (Nonce::random(&mut rng), Nonce::random(&mut rng));
         assert_ne!(a, b);

@@ -18,55 +18,55 @@ pub struct Notify {
 }
 
 impl Notify {
-    /// A notify that names no SA.
+    /// Creates a notify without an SPI.
     pub fn new(kind: NotifyType, data: impl Into<Vec<u8>>) -> Notify {
         Notify { kind, protocol: ProtocolId::NONE, spi: Vec::new(), data: data.into() }
     }
 
-    /// A notify without data.
+    /// Creates a notify without data.
     pub fn bare(kind: NotifyType) -> Notify {
         Notify::new(kind, Vec::new())
     }
 
-    /// A notify about a child SA: REKEY_SA, CHILD_SA_NOT_FOUND, INVALID_SELECTORS.
+    /// Creates a notify about a Child SA: REKEY_SA, CHILD_SA_NOT_FOUND, INVALID_SELECTORS.
     pub fn about_child(kind: NotifyType, spi: ChildSpi) -> Notify {
         Notify { kind, protocol: ProtocolId::ESP, spi: spi.0.to_be_bytes().to_vec(), data: Vec::new() }
     }
 
-    /// INVALID_KE_PAYLOAD with the group that would be taken (RFC 7296, 1.2).
+    /// Creates INVALID_KE_PAYLOAD with the acceptable group (RFC 7296, 1.2).
     pub fn invalid_ke(group: GroupId) -> Notify {
         Notify::new(NotifyType::INVALID_KE_PAYLOAD, group.0.to_be_bytes())
     }
 
-    /// The child SA that this is about; `None` when it names no ESP SA.
+    /// Returns the SPI of the Child SA concerned, or `None` if the notify is not about an ESP SA.
     pub fn child_spi(&self) -> Option<ChildSpi> {
         let spi: [u8; CHILD_SPI_LEN] = self.spi.as_slice().try_into().ok()?;
         (self.protocol == ProtocolId::ESP).then_some(ChildSpi(u32::from_be_bytes(spi)))
     }
 
-    /// The two octets of INVALID_KE_PAYLOAD.
+    /// Returns the group in INVALID_KE_PAYLOAD.
     pub fn group(&self) -> Option<GroupId> {
         let group: [u8; 2] = self.data.as_slice().try_into().ok()?;
         Some(GroupId(u16::from_be_bytes(group)))
     }
 
-    /// SIGNATURE_HASH_ALGORITHMS: what the sender can verify (RFC 7427, 4).
+    /// Creates SIGNATURE_HASH_ALGORITHMS with the hashes that the sender can verify (RFC 7427, 4).
     pub fn signature_hashes(hashes: &[HashId]) -> Notify {
         let data: Vec<u8> = hashes.iter().flat_map(|hash| hash.0.to_be_bytes()).collect();
         Notify::new(NotifyType::SIGNATURE_HASH_ALGORITHMS, data)
     }
 
-    /// The list in such a notify.
+    /// Returns the hashes in SIGNATURE_HASH_ALGORITHMS.
     pub fn hashes(&self) -> impl Iterator<Item = HashId> {
         self.data.chunks_exact(2).map(|pair| HashId(u16::from_be_bytes([pair[0], pair[1]])))
     }
 
-    /// PPK_IDENTITY with an identity that stands for one key (RFC 8784, 5.1).
+    /// Creates PPK_IDENTITY with a PPK_ID_FIXED identity (RFC 8784, 5.1).
     pub fn ppk_identity(id: &[u8]) -> Notify {
         Notify::new(NotifyType::PPK_IDENTITY, [&[PPK_ID_FIXED], id].concat())
     }
 
-    /// The identity in such a notify; `None` for another kind of them.
+    /// Returns the identity in PPK_IDENTITY, or `None` unless its type is PPK_ID_FIXED.
     pub fn ppk_id(&self) -> Option<&[u8]> {
         self.data.split_first().filter(|(kind, _)| **kind == PPK_ID_FIXED).map(|(_, id)| id)
     }

@@ -1,6 +1,6 @@
-//! A cursor over octets that cannot run past their end.
+//! A bounds-checked cursor over a byte slice.
 
-use super::error::{Malformed, SHORT};
+use super::error::{Malformed, TRUNCATED};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
@@ -17,13 +17,13 @@ impl<'a> Reader<'a> {
     }
 
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.rest.split_at_checked(count).ok_or(SHORT)?;
+        let (taken, rest) = self.rest.split_at_checked(count).ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(taken)
     }
 
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (taken, rest) = self.rest.split_first_chunk::<N>().ok_or(SHORT)?;
+        let (taken, rest) = self.rest.split_first_chunk::<N>().ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(*taken)
     }
@@ -40,19 +40,19 @@ impl<'a> Reader<'a> {
         self.array().map(u32::from_be_bytes)
     }
 
-    /// All that is left.
+    /// Returns the remaining octets.
     pub fn rest(self) -> &'a [u8] {
         self.rest
     }
 
     /// Fails when octets are left over.
     pub fn end(self) -> Result<(), Malformed> {
-        if self.rest.is_empty() { Ok(()) } else { Err(Malformed("octets left over")) }
+        if self.rest.is_empty() { Ok(()) } else { Err(Malformed("trailing octets")) }
     }
 }
 
-/// Reserves a 16-bit length at the end of `out`; `close` writes how many octets came since `from`.
+/// Writes the length of `out[from..]` as a 16-bit value at offset `at`.
 pub(crate) fn put_length(out: &mut [u8], from: usize, at: usize) {
-    let length = u16::try_from(out.len() - from).expect("what we emit is far below 64 KiB");
+    let length = u16::try_from(out.len() - from).expect("emitted messages are far below 64 KiB");
     out[at..at + 2].copy_from_slice(&length.to_be_bytes());
 }

@@ -1,8 +1,8 @@
-//! The IANA registries that IKEv2 uses: number, name, and what of it we can do.
+//! The IANA registries that IKEv2 uses: numbers, names, and the supported algorithms.
 //!
-//! A registry is a number with names for some of its values, never a closed set: a peer may send any value, and it
-//! must come back unchanged where the protocol echoes it. The second half converts between the numbers of transforms
-//! and the algorithms of `crypto`; a number without a counterpart is one that we do not do.
+//! A registry type is an open set of numbers, some of them named: a peer may send any value, and it must be echoed
+//! unchanged where the protocol requires. The second half of the file converts between transform IDs and the algorithms
+//! of `crypto`; an ID without a counterpart is unsupported.
 
 use crypto::cipher::{Cipher, Integ};
 use crypto::kex::Group;
@@ -18,7 +18,7 @@ macro_rules! registry {
         impl $name {
             $(pub const $constant: $name = $name($value);)*
 
-            /// The registered name; `None` for a value that this table does not know.
+            /// Returns the registered name, or `None` if the value is not in this table.
             pub fn name(self) -> Option<&'static str> {
                 match self.0 {
                     $($value => Some(stringify!($constant)),)*
@@ -83,7 +83,7 @@ registry! {
 }
 
 registry! {
-    /// Security protocol identifiers (RFC 7296, 3.3.1). `NONE` stands where no SPI is meant.
+    /// Security protocol identifiers (RFC 7296, 3.3.1). `NONE` is used when there is no SPI.
     ProtocolId(u8) {
         0 NONE
         1 IKE
@@ -93,7 +93,7 @@ registry! {
 }
 
 registry! {
-    /// Transform types (RFC 7296, 3.3.2; RFC 9370). The last one was called ESN before RFC 9827.
+    /// Transform types (RFC 7296, 3.3.2; RFC 9370). SN was called ESN before RFC 9827.
     TransformType(u8) {
         1 ENCR
         2 PRF
@@ -111,13 +111,13 @@ registry! {
 }
 
 impl TransformType {
-    /// That of ADDKE`number`.
+    /// Returns the type ADDKE`number`.
     pub fn of_additional(number: usize) -> TransformType {
         debug_assert!((1..=7).contains(&number));
         TransformType(TransformType::ADDKE1.0 - 1 + number as u8)
     }
 
-    /// The number in ADDKE1 to ADDKE7.
+    /// Returns 1 to 7 for ADDKE1 to ADDKE7.
     pub fn additional(self) -> Option<usize> {
         self.is_additional().then(|| usize::from(self.0 - TransformType::ADDKE1.0) + 1)
     }
@@ -200,7 +200,7 @@ registry! {
 }
 
 registry! {
-    /// Sequence numbers, transform type 5 (RFC 9827): 32 bit, or 64 bit of which the low half travels.
+    /// Sequence numbers, transform type 5 (RFC 9827): 32 bits, or 64 bits of which the low half is sent.
     SnId(u16) {
         0 NO_ESN
         1 ESN
@@ -388,7 +388,7 @@ registry! {
 }
 
 registry! {
-    /// EAP types (RFC 3748, 5): what a request asks for.
+    /// EAP types (RFC 3748, 5).
     EapType(u8) {
         1 IDENTITY
         2 NOTIFICATION
@@ -415,14 +415,14 @@ impl NotifyType {
         self.0 < 16384
     }
 
-    /// An error that only its maker can tell the meaning of.
+    /// Returns whether this is an error type in the private use range.
     pub fn is_private_error(self) -> bool {
         (8192..16384).contains(&self.0)
     }
 }
 
 impl EncrId {
-    /// The number and the Key Length attribute of a cipher. Fixed-length ciphers must not carry one (RFC 7296, 3.3.5).
+    /// Returns the ID and Key Length attribute of a cipher. Fixed-length ciphers must not carry one (RFC 7296, 3.3.5).
     pub fn of(cipher: Cipher) -> (EncrId, Option<u16>) {
         match cipher {
             Cipher::AesGcm128 => (EncrId::AES_GCM_16, Some(128)),
@@ -433,8 +433,8 @@ impl EncrId {
         }
     }
 
-    /// The cipher that a transform names; `None` for what we do not do, which includes a variable-length cipher
-    /// without a key length and a fixed-length one with it.
+    /// Returns the cipher, or `None` if it is unsupported. That includes a variable-length cipher without a key length
+    /// and a fixed-length cipher with one.
     //= IK-34
     pub fn cipher(self, key_length: Option<u16>) -> Option<Cipher> {
         match (self, key_length) {
@@ -479,7 +479,7 @@ impl IntegId {
         }
     }
 
-    /// `None` for NONE as well: whether that is fit is the proposal's question, not the number's.
+    /// Returns `None` for NONE as well; whether NONE is valid depends on the proposal.
     pub fn integ(self) -> Option<Integ> {
         match self {
             IntegId::HMAC_SHA2_256_128 => Some(Integ::HmacSha256_128),
@@ -507,7 +507,7 @@ impl GroupId {
         }
     }
 
-    /// `None` for what we do not do, which includes most of the weak groups that some peers still offer.
+    /// Returns `None` for an unsupported group, which includes most weak groups that peers still offer.
     //= IK-30
     pub fn group(self) -> Option<Group> {
         match self {
@@ -531,7 +531,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_names() {
+    fn registry_values_display_as_name_or_number() {
         assert_eq!(NotifyType::COOKIE.0, 16390);
         assert_eq!(NotifyType(16390).to_string(), "COOKIE");
         assert_eq!(NotifyType(40000).to_string(), "40000");
@@ -541,7 +541,7 @@ mod tests {
 
     //= test IK-34
     #[test]
-    fn a_key_length_where_it_varies_and_only_there() {
+    fn key_length_is_required_only_for_variable_length_ciphers() {
         for (id, length, cipher) in [
             (EncrId::AES_GCM_16, Some(256), Some(Cipher::AesGcm256)),
             (EncrId::AES_GCM_16, None, None),
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn every_algorithm_has_a_number_of_its_own() {
+    fn algorithm_ids_round_trip() {
         for cipher in Cipher::ALL {
             let (id, length) = EncrId::of(cipher);
             assert_eq!(id.cipher(length), Some(cipher));

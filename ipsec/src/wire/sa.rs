@@ -1,4 +1,4 @@
-//! Security Association (RFC 7296, 3.3): what may protect an SA.
+//! The Security Association payload (RFC 7296, 3.3): proposals, transforms and attributes.
 //!
 //! ```text
 //!   SA ─ Proposal (last 0/2, length, number, protocol, SPI size, transforms, SPI)
@@ -6,8 +6,8 @@
 //!               └ Attribute (kind with the TV bit, value or length and value)
 //! ```
 //!
-//! Lengths, counts and the "last" markers all have to agree. What a transform means to us is asked for with the
-//! conversions at the end: a transform that we do not know gives `None` and is simply never chosen.
+//! Lengths, counts and the "last" markers must all agree. The `as_*` methods convert a transform to an algorithm; they
+//! return `None` for an unknown transform, which is then never selected.
 
 use crypto::cipher::{Cipher, Integ, Protection};
 use crypto::kex::Group;
@@ -36,7 +36,7 @@ pub struct Sa {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// 1, 2, 3 … in an offer; in an answer the number of the proposal that was taken.
+    /// 1, 2, 3 … in an offer; in a response, the number of the accepted proposal.
     pub number: u8,
     pub protocol: ProtocolId,
     /// Empty for the IKE SA of the initial exchange, 8 octets in an IKE rekey, 4 for ESP.
@@ -53,11 +53,11 @@ pub struct Transform {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attribute {
-    /// Bits of a variable-length key.
+    /// The length of a variable-length key, in bits.
     KeyLength(u16),
-    /// Two octets of a kind that we do not know.
+    /// An unknown attribute in TV format.
     Short { kind: u16, value: u16 },
-    /// Any number of octets of a kind that we do not know.
+    /// An unknown attribute in TLV format.
     Long { kind: u16, value: Vec<u8> },
 }
 
@@ -66,12 +66,12 @@ impl Sa {
         Sa { proposals }
     }
 
-    /// An answer: the one proposal that was taken.
-    pub fn answer(proposal: Proposal) -> Sa {
+    /// Creates a response that contains the accepted proposal.
+    pub fn response(proposal: Proposal) -> Sa {
         Sa { proposals: vec![proposal] }
     }
 
-    /// The only proposal of an answer; `None` when there is not exactly one.
+    /// Returns the proposal of a response, or `None` unless there is exactly one.
     pub fn accepted(&self) -> Option<&Proposal> {
         match self.proposals.as_slice() {
             [proposal] => Some(proposal),
@@ -79,12 +79,12 @@ impl Sa {
         }
     }
 
-    /// True when this answer takes one proposal of `offer`: the same number and protocol, and of each transform type
-    /// in it exactly one transform, which was offered with the same attributes (RFC 7296, 3.3.6).
+    /// Returns whether this response accepts one proposal of `offer`: the same number and protocol, and exactly one
+    /// offered transform of each type, with the same attributes (RFC 7296, 3.3.6).
     //= IK-39
-    pub fn answers(&self, offer: &Sa) -> bool {
-        let Some(taken) = self.accepted() else { return false };
-        let Some(offered) = offer.proposals.iter().find(|proposal| proposal.number == taken.number) else {
+    pub fn matches_offer(&self, offer: &Sa) -> bool {
+        let Some(accepted) = self.accepted() else { return false };
+        let Some(offered) = offer.proposals.iter().find(|proposal| proposal.number == accepted.number) else {
             return false;
         };
         let kinds = |proposal: &Proposal| {
@@ -92,16 +92,16 @@ impl Sa {
             kinds.sort();
             kinds
         };
-        let (taken_kinds, mut offered_kinds) = (kinds(taken), kinds(offered));
+        let (accepted_kinds, mut offered_kinds) = (kinds(accepted), kinds(offered));
         offered_kinds.dedup();
-        // A type that was only offered as "or none" may be left out.
+        // A type whose offer includes NONE may be omitted.
         offered_kinds.retain(|&kind| {
-            taken_kinds.contains(&kind) || !offered.of(kind).any(|transform| transform.is_none())
+            accepted_kinds.contains(&kind) || !offered.of(kind).any(|transform| transform.is_none())
         });
-        taken.protocol == offered.protocol
-            && taken.spi.len() == offered.spi.len()
-            && taken_kinds == offered_kinds
-            && taken.transforms.iter().all(|transform| offered.transforms.contains(transform))
+        accepted.protocol == offered.protocol
+            && accepted.spi.len() == offered.spi.len()
+            && accepted_kinds == offered_kinds
+            && accepted.transforms.iter().all(|transform| offered.transforms.contains(transform))
     }
 
     //= IK-6
@@ -111,9 +111,9 @@ impl Sa {
         let mut proposals = Vec::new();
         loop {
             let (more, proposal) = Proposal::parse(&mut reader)?;
-            // The only proposal of an answer has the number of the one that it takes.
-            let is_answer = proposals.is_empty() && !more;
-            if !is_answer && usize::from(proposal.number) != proposals.len() + 1 {
+            // The single proposal of a response has the number of the accepted proposal.
+            let is_response = proposals.is_empty() && !more;
+            if !is_response && usize::from(proposal.number) != proposals.len() + 1 {
                 return Err(Malformed("proposals are not numbered 1, 2, 3"));
             }
             proposals.push(proposal);
@@ -137,18 +137,18 @@ impl Sa {
 }
 
 impl Proposal {
-    /// What we offer or take for an IKE SA. `spi` is ours in an IKE rekey, `None` in the initial exchange.
+    /// Builds an IKE SA proposal. `spi` is the local SPI in an IKE rekey, `None` in the initial exchange.
     pub fn ike(number: u8, spi: Option<Spi>, suite: &IkeProposal) -> Proposal {
         let mut transforms = of_protection(suite.protection);
         transforms.push(Transform::prf(suite.prf));
         transforms.push(Transform::group(suite.group));
-        transforms.extend(further(suite.additional));
+        transforms.extend(additional_transforms(suite.additional));
         let spi = spi.map(|spi| spi.0.to_be_bytes().to_vec()).unwrap_or_default();
         Proposal { number, protocol: ProtocolId::IKE, spi, transforms }
     }
 
-    /// What we offer for a child SA: both kinds of sequence numbers when `suite.esn` leaves it open. `with_group` is
-    /// false in IKE_AUTH, where no key exchange can go along, and none follows.
+    /// Builds a Child SA proposal, with and without ESN if `suite.esn` is `None`. `with_group` is false in IKE_AUTH,
+    /// which has no key exchange, additional or otherwise.
     pub fn esp(number: u8, spi: ChildSpi, suite: &EspProposal, with_group: bool) -> Proposal {
         let mut transforms = of_protection(suite.protection);
         transforms.extend(suite.group.filter(|_| with_group).map(Transform::group));
@@ -156,54 +156,54 @@ impl Proposal {
             Some(esn) => transforms.push(Transform::esn(esn)),
             None => transforms.extend([Transform::esn(true), Transform::esn(false)]),
         }
-        transforms.extend(further(suite.additional).filter(|_| with_group));
+        transforms.extend(additional_transforms(suite.additional).filter(|_| with_group));
         Proposal { number, protocol: ProtocolId::ESP, spi: spi.0.to_be_bytes().to_vec(), transforms }
     }
 
-    /// The same with another SPI: how an answer is made of what was chosen.
+    /// Replaces the SPI, to turn the selected proposal into a response.
     #[must_use]
     pub fn with_spi(mut self, spi: impl Into<Vec<u8>>) -> Proposal {
         self.spi = spi.into();
         self
     }
 
-    /// The SPI of a child SA, unless it is reserved.
+    /// Returns the Child SA SPI, unless it is reserved.
     pub fn child_spi(&self) -> Option<ChildSpi> {
         let octets: [u8; CHILD_SPI_LEN] = self.spi.as_slice().try_into().ok()?;
         let spi = u32::from_be_bytes(octets);
         (spi >= ChildSpi::FIRST).then_some(ChildSpi(spi))
     }
 
-    /// The SPI of an IKE SA in a rekey, unless it is zero.
+    /// Returns the IKE SA SPI of a rekey, unless it is zero.
     pub fn ike_spi(&self) -> Option<Spi> {
         let octets: [u8; IKE_SPI_LEN] = self.spi.as_slice().try_into().ok()?;
         let spi = Spi(u64::from_be_bytes(octets));
         (!spi.is_zero()).then_some(spi)
     }
 
-    /// The transforms of one type, in the sender's order.
+    /// Returns the transforms of one type, in the sender's order.
     pub fn of(&self, kind: TransformType) -> impl Iterator<Item = &Transform> {
         self.transforms.iter().filter(move |transform| transform.kind == kind)
     }
 
-    /// True when it has transforms of this type.
+    /// Returns whether there is a transform of this type.
     pub fn has(&self, kind: TransformType) -> bool {
         self.of(kind).next().is_some()
     }
 
-    /// The only transform of a type, as in an answer; `None` when there is none or a choice.
+    /// Returns the transform of this type, or `None` unless there is exactly one, as in a response.
     pub fn single(&self, kind: TransformType) -> Option<&Transform> {
         let mut all = self.of(kind);
         let first = all.next()?;
         all.next().is_none().then_some(first)
     }
 
-    /// True when it wants more than one key exchange.
+    /// Returns whether the proposal includes an additional key exchange.
     pub fn has_additional(&self) -> bool {
         self.transforms.iter().any(|transform| transform.kind.is_additional() && !transform.is_none())
     }
 
-    /// The additional key exchanges of an answer. `None`: there is a choice, or one that we do not know.
+    /// Returns the additional key exchanges of a response, or `None` if they are ambiguous or unknown.
     //= KE-2
     //= KE-3
     pub fn additional(&self) -> Option<AdditionalKe> {
@@ -239,7 +239,7 @@ impl Proposal {
         for index in 0..count {
             let (more, transform) = Transform::parse(&mut body)?;
             if more != (index + 1 < count) {
-                return Err(Malformed("last transform is not where the count says"));
+                return Err(Malformed("last-transform marker contradicts the count"));
             }
             transforms.push(transform);
         }
@@ -286,7 +286,7 @@ impl Transform {
         Transform::new(TransformType::KE, GroupId::of(group).0)
     }
 
-    /// ADDKE`number`.
+    /// Creates an ADDKE`number` transform.
     pub fn additional(number: usize, group: Group) -> Transform {
         Transform::new(TransformType::of_additional(number), GroupId::of(group).0)
     }
@@ -295,7 +295,7 @@ impl Transform {
         Transform::new(TransformType::SN, if esn { SnId::ESN } else { SnId::NO_ESN }.0)
     }
 
-    /// True for "none" of a type that has such a value: integrity and key exchange.
+    /// Returns whether this is NONE, which exists for integrity and key exchange.
     pub fn is_none(&self) -> bool {
         let has_none =
             self.kind == TransformType::INTEG || self.kind == TransformType::KE || self.kind.is_additional();
@@ -325,7 +325,7 @@ impl Transform {
         GroupId(self.plain(TransformType::KE)?).group()
     }
 
-    /// The method of an additional key exchange.
+    /// Returns the method of an additional key exchange.
     pub fn as_additional(&self) -> Option<Group> {
         GroupId(self.plain(self.kind).filter(|_| self.kind.is_additional())?).group()
     }
@@ -338,7 +338,8 @@ impl Transform {
         }
     }
 
-    /// The id, when it is of this type and has no attribute: an attribute that we do not know changes the meaning.
+    /// Returns the ID if the transform has type `kind` and no attributes. An unknown attribute could change its
+    /// meaning.
     //= IK-33
     fn plain(&self, kind: TransformType) -> Option<u16> {
         (self.kind == kind && self.attributes.is_empty()).then_some(self.id)
@@ -400,7 +401,7 @@ impl Attribute {
                 out.extend(value.to_be_bytes());
             }
             Attribute::Long { kind, value } => {
-                let length = u16::try_from(value.len()).expect("it came out of a 16-bit length");
+                let length = u16::try_from(value.len()).expect("the value was parsed with a 16-bit length");
                 out.extend((kind & !TV).to_be_bytes());
                 out.extend(length.to_be_bytes());
                 out.extend(value);
@@ -409,14 +410,14 @@ impl Attribute {
     }
 }
 
-/// Encryption, and integrity where the cipher has none of its own: an AEAD goes without the transform.
+/// Returns the encryption transform and, unless the cipher is an AEAD, the integrity transform.
 //= IK-36
 fn of_protection(protection: Protection) -> Vec<Transform> {
     let integ = protection.integ().map(Transform::integ);
     std::iter::once(Transform::encr(protection.cipher())).chain(integ).collect()
 }
 
-fn further(additional: AdditionalKe) -> impl Iterator<Item = Transform> {
+fn additional_transforms(additional: AdditionalKe) -> impl Iterator<Item = Transform> {
     additional.iter().map(|(number, group)| Transform::additional(number, group))
 }
 

@@ -1,23 +1,23 @@
-//! What a peer that is a cluster itself says after a failover (RFC 6311, 6.3 and 6.4).
+//! The counter synchronization notifies that a clustered peer sends after a failover (RFC 6311, 6.3 and 6.4).
 
 use super::notify::Notify;
 use super::reader::Reader;
 use super::registry::NotifyType;
 use crate::types::MessageId;
 
-/// IKEV2_MESSAGE_ID_SYNC: `nonce (4) | next request (4) | expected (4)`, both as its sender sees them.
+/// IKEV2_MESSAGE_ID_SYNC: `nonce (4) | next request (4) | expected (4)`, from the sender's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageIdSync {
-    /// The answer repeats it.
+    /// Echoed in the response.
     pub nonce: [u8; 4],
-    /// What the next request of the sender has.
+    /// The message ID of the sender's next request.
     pub next_request: MessageId,
-    /// What the sender expects in the next request that it gets.
+    /// The message ID that the sender expects in the next request it receives.
     pub expected: MessageId,
 }
 
 impl MessageIdSync {
-    /// `None`: a notify of another kind or length.
+    /// Parses the notify. Returns `None` for another type or a wrong length.
     pub fn of(notify: &Notify) -> Option<MessageIdSync> {
         if notify.kind != NotifyType::IKEV2_MESSAGE_ID_SYNC {
             return None;
@@ -37,7 +37,8 @@ impl From<MessageIdSync> for Notify {
     }
 }
 
-/// By how much the numbers of our packets are to rise: four octets, or eight with ESN. `None`: not IPSEC_REPLAY_COUNTER_SYNC.
+/// Returns the outbound sequence number increment in IPSEC_REPLAY_COUNTER_SYNC (four octets, or eight with ESN), or
+/// `None` for any other notify.
 pub fn replay_delta(notify: &Notify) -> Option<u64> {
     if notify.kind != NotifyType::IPSEC_REPLAY_COUNTER_SYNC {
         return None;
@@ -53,15 +54,15 @@ mod tests {
 
     //= test EX-13
     #[test]
-    fn counters_of_the_sender() {
-        let told = MessageIdSync {
+    fn message_id_sync_round_trips() {
+        let sync = MessageIdSync {
             nonce: [0, 1, 0xfe, 0xff],
             next_request: MessageId(0x0102_0304),
             expected: MessageId(9),
         };
-        let notify = Notify::from(told);
+        let notify = Notify::from(sync);
         assert_eq!(hex::encode(&notify.data), "0001feff0102030400000009");
-        assert_eq!(MessageIdSync::of(&notify), Some(told));
+        assert_eq!(MessageIdSync::of(&notify), Some(sync));
         for data in [&notify.data[..11], &[&notify.data[..], &[0]].concat()] {
             assert_eq!(MessageIdSync::of(&Notify { data: data.to_vec(), ..notify.clone() }), None);
         }
@@ -70,7 +71,7 @@ mod tests {
 
     //= test EX-13
     #[test]
-    fn deltas_of_both_lengths() {
+    fn replay_delta_accepts_both_lengths() {
         let delta = |data: &[u8]| replay_delta(&Notify::new(NotifyType::IPSEC_REPLAY_COUNTER_SYNC, data));
         assert_eq!(delta(&[0, 1, 0, 0]), Some(65_536));
         assert_eq!(delta(&[0, 0, 0, 1, 0, 0, 0, 0]), Some(1 << 32));

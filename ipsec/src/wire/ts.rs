@@ -16,8 +16,8 @@ const SELECTOR_V6_LEN: u16 = 40;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ts {
-    /// In the sender's order, which says what it cares for most (RFC 7296, 2.9). Empty when there are none of
-    /// a type that we know: then nothing is acceptable.
+    /// In the sender's order of preference (RFC 7296, 2.9). Empty if no selector has a known type, in which case
+    /// nothing is acceptable.
     pub selectors: Vec<Selector>,
 }
 
@@ -40,7 +40,7 @@ impl Ts {
     }
 
     pub fn emit(&self, out: &mut Vec<u8>) {
-        // Only a revision that an earlier release committed can have more, and health reports it.
+        // Only a revision committed by an earlier release can exceed 255 selectors, and the health check reports it.
         let count = u8::try_from(self.selectors.len()).unwrap_or(u8::MAX);
         out.extend([count, 0, 0, 0]);
         for selector in &self.selectors[..usize::from(count)] {
@@ -49,7 +49,7 @@ impl Ts {
     }
 }
 
-/// `None` for a type that we do not know: it is skipped by its length.
+/// Returns `None` for an unknown type, which is skipped using its length.
 fn parse_selector(reader: &mut Reader<'_>) -> Result<Option<Selector>, Malformed> {
     let kind = TsType(reader.u8()?);
     let protocol = reader.u8()?;
@@ -75,10 +75,10 @@ fn parse_selector(reader: &mut Reader<'_>) -> Result<Option<Selector>, Malformed
     };
     let selector = Selector { protocol, start_port, end_port, start, end };
     if start > end {
-        return Err(Malformed("first address behind the last"));
+        return Err(Malformed("start address exceeds end address"));
     }
     if start_port > end_port && !selector.is_opaque() {
-        return Err(Malformed("first port behind the last"));
+        return Err(Malformed("start port exceeds end port"));
     }
     Ok(Some(selector))
 }
@@ -106,7 +106,7 @@ mod tests {
 
     //= test IK-65
     #[test]
-    fn selectors_and_what_is_refused() {
+    fn selectors_are_parsed_and_validated() {
         for (body, expected) in [
             ("01000000 0700 0010 0000 ffff 0a000000 0affffff", Some("10.0.0.0/8")),
             ("01000000 0706 0010 0050 0050 0a000001 0a000001", Some("10.0.0.1/32[6/80]")),
@@ -121,7 +121,7 @@ mod tests {
             ("01000000 0700 0010 0000 ffff 0a000000 0affffff 00", None),
             ("01000000 0700 0010 0000 ffff 0a000000 0affff", None),
             ("01000000 0900 0003 00", None),
-            // A security label beside an address range: skipped by its length.
+            // A security label before an address range is skipped.
             ("02000000 0a00 0006 7878 0700 0010 0000 ffff 0a000000 0affffff", Some("10.0.0.0/8")),
         ] {
             let octets = hex::decode(body.replace(' ', "")).unwrap();

@@ -1,4 +1,4 @@
-//! Vendor ID (RFC 7296, 3.12). Read, shown, and never acted on.
+//! Vendor ID (RFC 7296, 3.12). Parsed and displayed, but never acted on.
 
 use super::error::Malformed;
 

@@ -1,4 +1,4 @@
-//! Arbitrary messages: whatever a peer could say that is well-formed.
+//! Proptest strategies for well-formed messages.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -17,9 +17,9 @@ pub fn payload() -> impl Strategy<Value = Payload> {
         identity().prop_map(|id| Payload::IdR(Id::new(&id))),
         (any::<u8>(), octets(1..900))
             .prop_map(|(encoding, data)| Payload::Cert(Cert { encoding: CertEncoding(encoding), data })),
-        (any::<u8>(), octets(0..100)).prop_map(|(encoding, authorities)| Payload::CertReq(CertReq {
+        (any::<u8>(), octets(0..100)).prop_map(|(encoding, ca_hashes)| Payload::CertReq(CertReq {
             encoding: CertEncoding(encoding),
-            authorities
+            ca_hashes
         })),
         (any::<u8>(), octets(1..600))
             .prop_map(|(method, data)| Payload::Auth(Auth { method: AuthMethod(method), data })),
@@ -35,7 +35,7 @@ pub fn payload() -> impl Strategy<Value = Payload> {
     ]
 }
 
-/// A chain in which nothing comes twice that must not.
+/// Generates a payload chain in which only repeatable payload types repeat.
 pub fn payloads() -> impl Strategy<Value = Payloads> {
     vec(payload(), 0..10).prop_map(|all| {
         let many = [

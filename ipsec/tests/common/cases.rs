@@ -12,7 +12,7 @@ use ipsec::spec::IKE_HEADER_LEN;
 use ipsec::types::{ChildSpi, MessageId, Spi};
 use ipsec::wire::*;
 
-/// Where the body of a message's first payload begins.
+/// Offset of the body of a message's first payload.
 pub const BODY_AT: usize = IKE_HEADER_LEN + 4;
 
 const HEADER: Header = Header {
@@ -24,7 +24,7 @@ const HEADER: Header = Header {
     message_id: MessageId(0),
 };
 
-/// Well-formed payloads of every kind, by name.
+/// Returns named, well-formed payloads of every kind.
 pub fn payloads() -> Vec<(&'static str, Payload)> {
     let (ike, esp) = (suites::modern_ike(), suites::modern_esp());
     let child = ChildSpi(0x1000);
@@ -54,7 +54,7 @@ pub fn payloads() -> Vec<(&'static str, Payload)> {
                 Proposal::ike(2, None, &ike[ike.len() - 1]),
             ])),
         ),
-        ("sa-ike-rekey", Payload::Sa(Sa::answer(Proposal::ike(2, Some(Spi(9)), &ike[1])))),
+        ("sa-ike-rekey", Payload::Sa(Sa::response(Proposal::ike(2, Some(Spi(9)), &ike[1])))),
         (
             "sa-esp",
             Payload::Sa(Sa::new(vec![
@@ -67,7 +67,7 @@ pub fn payloads() -> Vec<(&'static str, Payload)> {
         ("id-mail", Payload::IdI(Id::new(&Identity::parse("anna@example.org")))),
         ("id-name", Payload::IdR(Id::new(&Identity::parse("gw.example.org")))),
         ("cert", Payload::Cert(Cert { encoding, data: vec![0x30, 3, 2, 1, 1] })),
-        ("certreq", Payload::CertReq(CertReq { encoding, authorities: vec![7; 40] })),
+        ("certreq", Payload::CertReq(CertReq { encoding, ca_hashes: vec![7; 40] })),
         ("auth", Payload::Auth(Auth { method: AuthMethod(2), data: vec![5; 32] })),
         ("nonce", Payload::Nonce(Nonce(vec![3; 32]))),
         ("notify-group", Payload::Notify(Notify::invalid_ke(GroupId::of(Group::Ecp256)))),
@@ -84,21 +84,21 @@ pub fn payloads() -> Vec<(&'static str, Payload)> {
     ]
 }
 
-/// A message with the payloads of these names.
+/// Builds a message from the named payloads.
 pub fn message(names: &[&str]) -> Message {
     let all = payloads();
     let named = |name: &&str| all.iter().find(|(known, _)| known == name).unwrap().1.clone();
     Message { payloads: names.iter().map(named).collect(), ..Message::new(HEADER) }
 }
 
-/// Well-formed messages that are more than one payload, with the types of their payloads; `SK(x)` is encrypted and starts with x.
+/// Returns well-formed messages with their payload types. `SK(x)` is encrypted and starts with x.
 pub fn messages() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let protection = Protection::new(Cipher::AesGcm128, None).unwrap();
     let key = vec![4; protection.encr_key_len()];
     let mut key = SealKey::reference(protection, &key, &[], 1, &mut SeededRng::new(1)).unwrap();
     let auth = message(&["id-mail", "auth", "config-request", "sa-esp", "ts-ipv4", "ts-both"]);
     let fragments = auth.seal_within(200, &mut key).unwrap();
-    assert!(each(&fragments).count() > 1);
+    assert!(split_messages(&fragments).count() > 1);
     vec![
         ("empty", message(&[]).emit(), ""),
         ("init", message(&["sa-ike", "ke", "nonce", "vendor"]).emit(), "SA KE NONCE VENDOR"),
@@ -106,13 +106,13 @@ pub fn messages() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("notifies", message(&["notify-rekey", "notify-group"]).emit(), "NOTIFY NOTIFY"),
         ("auth-plain", auth.emit(), "IDi AUTH CP SA TSi TSr"),
         ("auth-sealed", auth.seal(&mut key).unwrap(), "SK(IDi)"),
-        ("auth-fragment", each(&fragments).next().unwrap().to_vec(), "SK(IDi)"),
+        ("auth-fragment", split_messages(&fragments).next().unwrap().to_vec(), "SK(IDi)"),
         // The fuzzer once found that such a payload could be parsed but not emitted.
         ("only-unknown-selectors", with(&["ts-ipv4"], BODY_AT + 4, &[200]), "TSi"),
     ]
 }
 
-/// Damaged messages, each with its error.
+/// Returns malformed messages, each with its expected error.
 pub fn malformed() -> Vec<(&'static str, Vec<u8>, ParseError)> {
     const VERSION_AT: usize = 17;
     const LENGTH_AT: usize = 24;
@@ -125,7 +125,7 @@ pub fn malformed() -> Vec<(&'static str, Vec<u8>, ParseError)> {
     critical[VERSION_AT - 1] = 200;
     vec![
         ("short-header", nonce[..IKE_HEADER_LEN - 1].to_vec(), ParseError::Truncated),
-        ("cut-off", nonce[..40].to_vec(), ParseError::Length { told: nonce.len() as u32, came: 40 }),
+        ("cut-off", nonce[..40].to_vec(), ParseError::Length { declared: nonce.len() as u32, received: 40 }),
         ("zero-spi", with(&["id-mail"], 0, &[0; 8]), ParseError::ZeroSpi),
         ("version-1", with(&["id-mail"], VERSION_AT, &[0x10]), ParseError::UnsupportedVersion(1)),
         ("version-11", with(&["delete-esp"], VERSION_AT, &[0xb0]), ParseError::UnsupportedVersion(11)),
@@ -174,7 +174,7 @@ pub fn malformed() -> Vec<(&'static str, Vec<u8>, ParseError)> {
     ]
 }
 
-/// The octets of a message, overwritten from `at` on.
+/// Encodes a message and overwrites it with `patch` at offset `at`.
 fn with(names: &[&str], at: usize, patch: &[u8]) -> Vec<u8> {
     let mut octets = message(names).emit();
     octets[at..at + patch.len()].copy_from_slice(patch);

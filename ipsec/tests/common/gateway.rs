@@ -1,4 +1,4 @@
-//! The engine with a log that commits at once and a state that is a map: enough of a gateway to talk to.
+//! A minimal gateway for tests: the engine, with immediate commits to an in-memory map.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use crypto::kex::Group;
 use crypto::prf::Prf;
 use crypto::rng::SeededRng;
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Context, CookieSecrets, Endpoint, Event, Order, Verdict, View};
+use ipsec::ike::{Action, Context, CookieSecrets, Endpoint, Event, SaCommand, View};
 use ipsec::policy::*;
-use ipsec::record::{Farewell, Guard, IkeRecord};
+use ipsec::record::{Guard, IkeRecord, Tombstone};
 use ipsec::types::{ChildSpi, Epoch, Incarnation, Millis, Segment, Spi};
 
 pub const PSK: &[u8] = b"a secret that both sides know";
 
 #[derive(Default)]
-pub struct Records(RefCell<BTreeMap<Spi, Arc<IkeRecord>>>, RefCell<BTreeMap<Spi, Arc<Farewell>>>);
+pub struct Records(RefCell<BTreeMap<Spi, Arc<IkeRecord>>>, RefCell<BTreeMap<Spi, Arc<Tombstone>>>);
 
 impl Records {
     pub fn all(&self) -> Vec<Arc<IkeRecord>> {
@@ -32,7 +32,7 @@ impl View for Records {
         self.0.borrow().get(&spi).cloned()
     }
 
-    fn farewell(&self, spi: Spi) -> Option<Arc<Farewell>> {
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>> {
         self.1.borrow().get(&spi).cloned()
     }
 
@@ -65,12 +65,12 @@ impl View for Records {
         false
     }
 
-    fn free_address(&self, pool: &Pool, _: &Identity, wish: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
+    fn free_address(&self, pool: &Pool, _: &Identity, requested: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
         let records = self.all();
         let taken = |ip: &IpAddr| records.iter().any(|record| record.inner_addresses.contains(ip));
         let network = pool.addresses.iter().find(|network| network.address.is_ipv4() == v4)?;
-        let wish = wish.filter(|ip| network.contains(*ip) && !taken(ip));
-        wish.or_else(|| hosts(*network).find(|ip| !taken(ip)))
+        let requested = requested.filter(|ip| network.contains(*ip) && !taken(ip));
+        requested.or_else(|| hosts(*network).find(|ip| !taken(ip)))
     }
 
     fn cookie_secrets(&self) -> CookieSecrets {
@@ -111,41 +111,41 @@ impl Gateway {
     }
 
     pub fn handle(&mut self, datagram: &Datagram, now: Millis) -> Vec<Datagram> {
-        let verdict = self.with(now, |endpoint, ctx| endpoint.handle(datagram, ctx));
-        self.carry_out(verdict, now)
+        let action = self.with(now, |endpoint, ctx| endpoint.handle(datagram, ctx));
+        self.execute(action, now)
     }
 
-    pub fn order(&mut self, order: Order, now: Millis) -> Vec<Datagram> {
-        assert!(self.with(now, |endpoint, ctx| endpoint.order(order, ctx)), "{order:?}");
+    pub fn command(&mut self, command: SaCommand, now: Millis) -> Vec<Datagram> {
+        assert!(self.with(now, |endpoint, ctx| endpoint.command(command, ctx)), "{command:?}");
         self.timeout(now)
     }
 
     pub fn timeout(&mut self, now: Millis) -> Vec<Datagram> {
         let mut out = Vec::new();
-        while let Some(verdict) = self.with(now, |endpoint, ctx| endpoint.timeout(ctx)) {
-            out.extend(self.carry_out(verdict, now));
+        while let Some(action) = self.with(now, |endpoint, ctx| endpoint.timeout(ctx)) {
+            out.extend(self.execute(action, now));
         }
         out
     }
 
-    fn carry_out(&mut self, verdict: Verdict, now: Millis) -> Vec<Datagram> {
-        match verdict {
-            Verdict::Drop(reason) => {
+    fn execute(&mut self, action: Action, now: Millis) -> Vec<Datagram> {
+        match action {
+            Action::Drop(reason) => {
                 self.drops.push(reason);
                 Vec::new()
             }
-            Verdict::Wait => Vec::new(),
-            Verdict::Ask(question) => panic!("no connection is by RADIUS: {question:?}"),
-            Verdict::Send { datagrams, events } => {
+            Action::Wait => Vec::new(),
+            Action::QueryRadius(query) => panic!("unexpected RADIUS query: {query:?}"),
+            Action::Send { datagrams, events } => {
                 self.events.extend(events);
                 datagrams
             }
-            Verdict::Commit(decision) => {
+            Action::Commit(decision) => {
                 let writes =
-                    decision.change.apply(&|spi| self.records.record(spi)).expect("a change that fits");
+                    decision.change.apply(&|spi| self.records.record(spi)).expect("the change applies");
                 let ended = writes.iter().filter(|(_, record)| record.is_none());
-                let farewells = ended.map(|(&spi, _)| (spi, Arc::new(decision.change.farewell(spi))));
-                self.records.1.borrow_mut().extend(farewells);
+                let tombstones = ended.map(|(&spi, _)| (spi, Arc::new(decision.change.tombstone(spi))));
+                self.records.1.borrow_mut().extend(tombstones);
                 let touched: Vec<Spi> = writes.keys().copied().collect();
                 for (spi, record) in writes {
                     let mut records = self.records.0.borrow_mut();
@@ -191,7 +191,7 @@ pub fn esp_suite() -> EspProposal {
     EspProposal::new(aead(Cipher::AesGcm128), Some(Group::Curve25519), None)
 }
 
-/// One connection for everybody, with a pool of both families.
+/// Returns a policy with one connection for any peer and a dual-stack pool.
 pub fn policy() -> ipsec::policy::Gateway {
     let network = |address: &str, prefix| Network { address: address.parse().unwrap(), prefix };
     let child = Child {

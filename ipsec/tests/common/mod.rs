@@ -1,4 +1,4 @@
-//! What several of the integration tests need: vectors from files, captures, arbitrary messages.
+//! Helpers shared by the integration tests: test vectors, captures and message generators.
 #![allow(dead_code, reason = "each test binary uses its part")]
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -10,7 +10,8 @@ pub mod world;
 
 use std::path::{Path, PathBuf};
 
-/// A file or folder of the shared test vectors; `None`, with a line that says so, where they are not at hand.
+/// Returns the path of a shared test vector file or directory. Prints a skip notice and returns `None` if it is
+/// missing.
 pub fn vectors(path: &str) -> Option<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/vectors");
     let root = std::env::var_os("PONTOON_VECTORS").map_or(root, PathBuf::from);
@@ -18,11 +19,11 @@ pub fn vectors(path: &str) -> Option<PathBuf> {
     if full.exists() {
         return Some(full);
     }
-    println!("SKIPPED: the test vectors {path} are not at hand");
+    println!("SKIPPED: the test vectors {path} are not available");
     None
 }
 
-/// All files below a folder, in the order of their names.
+/// Returns all files below a directory, sorted by path.
 pub fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_path_buf()];

@@ -1,11 +1,11 @@
-//! A reader for the captures among the test vectors: pcap and pcapng, as far as they occur there.
+//! A minimal pcap and pcapng reader for the captures among the test vectors.
 //!
-//! It takes a capture down to UDP payloads and ESP packets. Frames that it does not understand (other link types,
-//! fragments, truncated ones) are left out: the captures hold many on purpose.
+//! It extracts UDP payloads and ESP packets, and skips other link types, fragments and truncated frames. The captures
+//! contain many of these on purpose.
 
 use std::path::Path;
 
-/// What a capture has for an IPsec gateway.
+/// A captured packet that is relevant to an IPsec gateway.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Frame {
     /// A UDP payload with its source and destination port.

@@ -1,4 +1,4 @@
-//! A client and a gateway with a network between them that the test holds in its hand.
+//! A client and a gateway, connected by a network that the test controls.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use crypto::cipher::{OpenKey, SealKey};
 use crypto::rng::{Rng, SeededRng};
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
-use ipsec::ike::Order;
+use ipsec::ike::SaCommand;
 use ipsec::policy::Identity;
 use ipsec::record::{ChildRecord, IkeRecord, Phase, Side};
 use ipsec::types::Millis;
@@ -23,7 +23,7 @@ pub struct World {
     pub to_gateway: VecDeque<Datagram>,
     pub to_client: VecDeque<Datagram>,
     pub events: Vec<client::Event>,
-    /// Every message that ever left, for whether a message ID always carried the same octets.
+    /// Every message sent, for checking that retransmissions are identical.
     pub sent: Vec<Vec<u8>>,
 }
 
@@ -79,7 +79,7 @@ impl World {
         world
     }
 
-    /// A client that is connected.
+    /// Creates a world whose client is connected.
     pub fn up(config: client::Config, policy: ipsec::policy::Gateway) -> World {
         let mut world = World::new(config, policy, 11);
         world.settle();
@@ -87,7 +87,7 @@ impl World {
         world
     }
 
-    /// Delivers everything, and what that brings about, until the network is empty.
+    /// Delivers messages, and the replies to them, until the network is empty.
     pub fn settle(&mut self) {
         while self.deliver_to_gateway() || self.deliver_to_client() {}
     }
@@ -96,7 +96,7 @@ impl World {
         let Some(mut datagram) = self.to_gateway.pop_front() else { return false };
         (datagram.local, datagram.peer) = (datagram.peer, datagram.local);
         let replies = self.gateway.handle(&datagram, self.now);
-        self.arrive(replies);
+        self.queue_to_client(replies);
         true
     }
 
@@ -109,24 +109,24 @@ impl World {
         true
     }
 
-    pub fn order(&mut self, order: client::Order) -> bool {
-        let (known, output) = self.client.order(order, self.now, &mut self.rng);
+    pub fn client_command(&mut self, command: client::ClientCommand) -> bool {
+        let (known, output) = self.client.command(command, self.now, &mut self.rng);
         self.take(output);
         known
     }
 
-    pub fn order_gateway(&mut self, order: Order) {
-        let datagrams = self.gateway.order(order, self.now);
-        self.arrive(datagrams);
+    pub fn gateway_command(&mut self, command: SaCommand) {
+        let datagrams = self.gateway.command(command, self.now);
+        self.queue_to_client(datagrams);
     }
 
-    /// Lets time pass on both sides.
+    /// Advances the time on both sides.
     pub fn pass(&mut self, millis: u64) {
         self.now = self.now.after(millis);
         let output = self.client.timeout(self.now, &mut self.rng);
         self.take(output);
         let datagrams = self.gateway.timeout(self.now);
-        self.arrive(datagrams);
+        self.queue_to_client(datagrams);
     }
 
     pub fn take(&mut self, output: client::Output) {
@@ -135,19 +135,19 @@ impl World {
         self.to_gateway.extend(output.datagrams);
     }
 
-    fn arrive(&mut self, datagrams: Vec<Datagram>) {
+    fn queue_to_client(&mut self, datagrams: Vec<Datagram>) {
         self.sent.extend(datagrams.iter().map(|datagram| datagram.octets.clone()));
         self.to_client.extend(datagrams);
     }
 
-    /// The IKE SAs of the gateway that carry on.
+    /// Returns the gateway's IKE SAs in phase `Established`.
     pub fn established(&self) -> Vec<std::sync::Arc<IkeRecord>> {
         let mut records = self.gateway.records.all();
         records.retain(|record| record.phase == Phase::Established);
         records
     }
 
-    /// Both sides have the same children, keys included: a packet each way over every one.
+    /// Asserts that both sides have the same Child SAs and keys, by passing packets in both directions.
     pub fn assert_children_agree(&mut self) {
         let mut theirs: Vec<ChildRecord> =
             self.gateway.records.all().iter().flat_map(|record| record.children.clone()).collect();
@@ -173,7 +173,7 @@ impl World {
         assert_eq!(&plain[..inner.len()], inner);
     }
 
-    /// A packet as the gateway would send it on this child. Each call uses an epoch of its own.
+    /// Seals a packet as the gateway would on this Child SA. Each call uses a different epoch.
     fn seal_as(&mut self, child: &ChildRecord, inner: &[u8]) -> Vec<u8> {
         let epoch = self.rng.u32() >> 8;
         let (encr, integ) = (child.keys.encr_out.as_bytes(), child.keys.integ_out.as_bytes());
@@ -193,12 +193,12 @@ impl World {
         packet
     }
 
-    /// I1 and I3 for IKE: one message ID of one SA and direction carries one sequence of octets, however often.
+    /// Checks I1 and I3 for IKE: all messages with the same SA, direction and message ID are identical.
     pub fn assert_retransmissions_are_exact(&self) {
         let mut seen = std::collections::BTreeMap::new();
         for octets in &self.sent {
             let header = Header::peek(octets).unwrap();
-            // What is not encrypted belongs to no SA yet, or is a notify about an unknown one.
+            // Unencrypted messages precede an SA, or are notifies about an unknown one.
             if Message::parse(octets).unwrap().encrypted.is_none() {
                 continue;
             }
@@ -208,17 +208,17 @@ impl World {
     }
 }
 
-/// An IPv4 packet with one octet in UDP, from the first address of the pool to the protected network.
+/// Returns a UDP/IPv4 packet with one byte of payload, from the first pool address to the protected network.
 pub fn inner_packet() -> Vec<u8> {
     let ip = [0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0, 10, 99, 0, 1, 10, 10, 0, 1];
     let udp = [0x30, 0x39, 0, 53, 0, 9, 0, 0];
     [&ip[..], &udp, &[0xaa]].concat()
 }
 
-/// Somebody who knows the keys of the client and says what a client never would.
+/// Crafts messages with the client's keys that the client itself would never send.
 impl World {
-    /// Sends a request with these payloads on the gateway's only IKE SA; returns what the gateway answers.
-    pub fn say(&mut self, exchange: ExchangeType, payloads: Payloads) -> Payloads {
+    /// Sends a request with these payloads on the gateway's only IKE SA, and returns the response.
+    pub fn send_request(&mut self, exchange: ExchangeType, payloads: Payloads) -> Payloads {
         let record = self.established().pop().expect("an IKE SA");
         let (spi_i, spi_r) = record.spis();
         let header = Header {
@@ -246,7 +246,7 @@ impl World {
         message.encrypted.expect("a protected reply").open(&reply.octets, &open).unwrap()
     }
 
-    /// The payloads of a message that the gateway sent on an IKE SA of this record's keys.
+    /// Decrypts a message that the gateway sent on the IKE SA of `record`.
     pub fn read(&self, record: &IkeRecord, octets: &[u8]) -> Payloads {
         let keys = match record.initiator {
             Side::Peer => record.keys.sent_by_responder(),

@@ -1,15 +1,15 @@
-//! Configuration changes under established tunnels: which SAs end, which stay, and the pace of the Deletes.
+//! Configuration changes with established tunnels: which SAs are deleted, and at what rate.
 
 use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::admission::{self, Deletion, Denial};
-use ipsec::client::{self, Client, End, Order};
+use ipsec::client::{self, Client, ClientCommand, EndReason};
 use ipsec::limits::{DELETE_INTERVAL_MS, SELECTORS_PER_SIDE};
 use ipsec::policy::{Auth, Child, Gateway, IdPattern, Selector, SharedSecret, Start};
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Millis;
 
-use crate::authority::Key;
+use crate::ca::Key;
 use crate::certificates::Corp;
 use crate::eap;
 use crate::lab::{Lab, client_config, net, policy};
@@ -36,7 +36,7 @@ fn child(gateway: &mut Gateway) -> &mut Child {
     &mut gateway.connections[0].children[0]
 }
 
-/// Anna has a key of her own beside a wildcard, and uses one of two optional PPKs.
+/// Connects Anna, who has her own key besides a wildcard key and uses one of two optional PPKs.
 fn connected() -> (Lab, Client) {
     let secrets = vec![secret("*", "another key"), secret("anna@example.org", PSK)];
     let ppks = vec![secret("first", "first PPK"), secret("second", "second PPK")];
@@ -48,12 +48,12 @@ fn connected() -> (Lab, Client) {
 
 fn exchange(lab: &mut Lab, client: &mut Client) {
     let sent = lab.sleep(0);
-    let answers = lab.answer(client, &sent);
+    let answers = lab.client_handle(client, &sent);
     lab.settle(client, answers);
 }
 
 #[test]
-fn a_change_ends_exactly_what_it_no_longer_admits() {
+fn config_change_deletes_only_unadmitted_sas() {
     let cases: [(Edit, Option<Denial>, bool); 19] = [
         (|it| it.connections.clear(), Some(Denial::Connection), false),
         (
@@ -82,7 +82,7 @@ fn a_change_ends_exactly_what_it_no_longer_admits() {
     for (number, (edit, denial, replaced)) in cases.into_iter().enumerate() {
         for takeover in [false, true] {
             let (mut lab, mut client) = connected();
-            let rekey = lab.ask(&mut client, Order::RekeyIke);
+            let rekey = lab.client_command(&mut client, ClientCommand::RekeyIke);
             lab.settle(&mut client, rekey);
             let (old, record) = (lab.gateway.clone(), lab.only());
             edit(&mut lab.gateway);
@@ -104,7 +104,7 @@ fn a_change_ends_exactly_what_it_no_longer_admits() {
                 lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
             }
             exchange(&mut lab, &mut client);
-            assert_eq!(client.ended(), denial.map(|_| End::GatewayDeleted), "case {number}");
+            assert_eq!(client.ended(), denial.map(|_| EndReason::GatewayDeleted), "case {number}");
         }
     }
 }
@@ -134,7 +134,7 @@ fn a_password_removed_during_eap_admits_no_tunnel() {
     let (mut client, mut request) = eap::log_in(&mut lab, &corp, eap::ANNA, eap::PASSWORD);
     for _ in 0..5 {
         let reply = eap::send(&mut lab, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
     let users = std::mem::take(&mut lab.gateway.users);
     lab.settle(&mut client, request);
@@ -158,12 +158,12 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
     lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
     assert_eq!((lab.sleep(0).len(), established(&lab)), (1, 2));
 
-    // The two that wait replace their child and their IKE SA.
+    // The two queued peers rekey their Child SA and their IKE SA.
     for record in lab.records.clone().values().filter(|it| it.phase == Phase::Established) {
         let client =
             clients.iter_mut().find(|it| it.children()[0].spi_out == record.children[0].spi_in).unwrap();
-        for order in [Order::RekeyChild(client.children()[0].spi_in), Order::RekeyIke] {
-            let rekey = lab.ask(client, order);
+        for order in [ClientCommand::RekeyChild(client.children()[0].spi_in), ClientCommand::RekeyIke] {
+            let rekey = lab.client_command(client, order);
             lab.settle(client, rekey);
         }
     }
@@ -181,7 +181,7 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
 }
 
 #[test]
-fn a_removed_child_ends_alone() {
+fn removing_a_child_deletes_only_its_sa() {
     let add = |gateway: &mut Gateway, local: &str, remote: &str| {
         let (local_ts, remote_ts) = (selectors(&[local]), selectors(&[remote]));
         let second = Child { name: "second".into(), local_ts, remote_ts, ..child(gateway).clone() };
@@ -213,8 +213,8 @@ fn a_full_ts_payload_is_carried_in_both_roles_and_through_a_rekey() {
     });
     sites.pass(0);
     let first = sites.lyon.only();
-    let rekey = ipsec::ike::Order::RekeyChild(first.spi, first.children[0].spi_in);
-    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.order(rekey, ctx)));
+    let rekey = ipsec::ike::SaCommand::RekeyChild(first.spi, first.children[0].spi_in);
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(rekey, ctx)));
     sites.pass(0);
     let (lyon, paris) = (sites.lyon.only(), sites.paris.only());
     assert_ne!(lyon.children[0].spi_in, first.children[0].spi_in);

@@ -1,49 +1,49 @@
-//! Certificates in IKE_AUTH, in fragments: who gets in, who does not, and what a kill in the middle costs.
+//! Certificate authentication in fragmented IKE_AUTH: admission, refusal, and owner failure during the exchange.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crypto::certificate::{Authorities, Credential};
+use crypto::certificate::{Credential, TrustStore};
 use crypto::hash::sha1;
-use ipsec::client::{Certificates, Client, Config, End, Said};
+use ipsec::client::{Certificates, Client, Config, EndReason, PayloadSlot};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, Event, ExchangeResult};
 use ipsec::policy::{Auth, Connection, Gateway, IdKind, IdPattern, Identity};
 use ipsec::types::Millis;
 use ipsec::wire::{CertEncoding, CertReq, Message, NotifyType, PayloadType};
 
-use crate::authority::{Authority, Issued, Key};
+use crate::ca::{Ca, Issued, Key};
 use crate::lab::{Lab, client_config, policy};
 
-/// UTC of the lab, whose clock begins at zero then.
+/// The lab's UTC time when its monotonic clock is zero.
 const EPOCH_S: u64 = 1_700_000_000;
-/// Octets of a fragment: a certificate takes several.
-const SMALL: usize = 250;
+/// A fragment size in bytes at which a certificate takes several fragments.
+const FRAGMENT_LEN: usize = 250;
 
 pub fn credential(issued: &Issued) -> Arc<Credential> {
     Arc::new(Credential::from_pem(issued.certificate.as_bytes(), issued.key.as_bytes()).unwrap())
 }
 
-pub fn trusting(root: &Authority) -> Arc<Authorities> {
-    let mut authorities = Authorities::default();
+pub fn trusting(root: &Ca) -> Arc<TrustStore> {
+    let mut authorities = TrustStore::default();
     authorities.add(root.certificate.as_bytes()).unwrap();
     Arc::new(authorities)
 }
 
-/// Everything that a test needs of a world with one root.
+/// A test PKI: one root CA and the gateway's credential.
 pub struct Corp {
-    pub root: Authority,
+    pub root: Ca,
     gateway: Arc<Credential>,
 }
 
 impl Corp {
     pub fn new(key: Key) -> Corp {
-        let root = Authority::root("Corp");
+        let root = Ca::root("Corp");
         let gateway = credential(&root.issue("gateway", &["gw.example.org"], key));
         Corp { root, gateway }
     }
 
-    /// Certificates on both sides; `shape` changes the connection.
+    /// Returns a policy with certificates on both sides. `shape` modifies the connection.
     pub fn policy(&self, shape: impl FnOnce(&mut Connection)) -> Gateway {
         let mut gateway = policy();
         gateway.connections[0].local_auth = Auth::Certificate(self.gateway.clone());
@@ -52,10 +52,10 @@ impl Corp {
         gateway
     }
 
-    /// What a client brings that has this certificate and trusts the root.
+    /// Returns the credentials of a client that has this certificate and trusts the root.
     pub fn client(&self, own: &Issued) -> Certificates {
-        let authorities = Some(trusting(&self.root));
-        Certificates { own: Some(credential(own)), authorities, epoch_s: EPOCH_S }
+        let trust_store = Some(trusting(&self.root));
+        Certificates { own: Some(credential(own)), trust_store, epoch_s: EPOCH_S }
     }
 
     pub fn anna(&self, key: Key) -> Certificates {
@@ -63,14 +63,14 @@ impl Corp {
     }
 }
 
-/// A client that sends small fragments, and its first request.
+/// Starts a client that sends small fragments. Returns it with its first request.
 pub fn start(lab: &mut Lab, config: Config, certificates: Certificates) -> (Client, Vec<Datagram>) {
-    let (mut client, output) = Client::with(config, certificates, Millis(lab.now), &mut lab.rng);
-    client.cut_at(SMALL);
+    let (mut client, output) = Client::with_certificates(config, certificates, Millis(lab.now), &mut lab.rng);
+    client.set_max_message_len(FRAGMENT_LEN);
     (client, output.datagrams)
 }
 
-fn try_it(lab: &mut Lab, config: Config, certificates: Certificates) -> Client {
+fn try_connect(lab: &mut Lab, config: Config, certificates: Certificates) -> Client {
     let (mut client, first) = start(lab, config, certificates);
     lab.settle(&mut client, first);
     client
@@ -83,35 +83,35 @@ fn try_it(lab: &mut Lab, config: Config, certificates: Certificates) -> Client {
 //= test IK-55
 //= test IK-106
 #[test]
-fn every_kind_of_key_on_both_sides() {
+fn every_key_type_authenticates_both_sides() {
     for (ours, theirs) in
         [(Key::P256, Key::P384), (Key::P384, Key::Ed25519), (Key::Ed25519, Key::Rsa), (Key::Rsa, Key::P256)]
     {
         let corp = Corp::new(ours);
         let mut lab = Lab::with(corp.policy(|_| {}));
-        let client = try_it(&mut lab, client_config("anna"), corp.anna(theirs));
+        let client = try_connect(&mut lab, client_config("anna"), corp.anna(theirs));
         assert!(client.is_up(), "{ours:?} {theirs:?}: {:?} {:?}", client.ended(), lab.events);
-        lab.assert_in_step(&client);
-        assert!(lab.sent.len() > 2, "the certificate of the gateway comes in fragments");
+        lab.assert_in_sync(&client);
+        assert!(lab.sent.len() > 2, "the gateway's certificate is sent in fragments");
     }
 }
 
-/// A key for one side, a certificate for the other: what laptops do, and the reverse.
+/// One side uses a pre-shared key and the other a certificate, in both arrangements.
 #[test]
-fn each_side_by_its_own_method() {
+fn sides_can_use_different_methods() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(corp.policy(|connection| connection.remote_auth = Auth::Psk));
     let certificates = Certificates { own: None, ..corp.anna(Key::P256) };
-    assert!(try_it(&mut lab, client_config("anna"), certificates).is_up(), "{:?}", lab.events);
+    assert!(try_connect(&mut lab, client_config("anna"), certificates).is_up(), "{:?}", lab.events);
 
     let mut lab = Lab::with(corp.policy(|connection| connection.local_auth = Auth::Psk));
-    let certificates = Certificates { authorities: None, ..corp.anna(Key::P256) };
-    assert!(try_it(&mut lab, client_config("anna"), certificates).is_up(), "{:?}", lab.events);
+    let certificates = Certificates { trust_store: None, ..corp.anna(Key::P256) };
+    assert!(try_connect(&mut lab, client_config("anna"), certificates).is_up(), "{:?}", lab.events);
 }
 
 //= test IK-46
 #[test]
-fn every_identity_that_a_certificate_names() {
+fn every_certified_identity_is_accepted() {
     let corp = Corp::new(Key::P256);
     let names = ["anna.example.org", "anna@example.org", "198.51.100.7", "2001:db8::7"];
     let issued = corp.root.issue("anna", &names, Key::P256);
@@ -124,16 +124,16 @@ fn every_identity_that_a_certificate_names() {
         let mut lab =
             Lab::with(corp.policy(|connection| connection.remote_id = IdPattern(identity.to_string())));
         let config = Config { local_id: identity.clone(), ..client_config("anna") };
-        let client = try_it(&mut lab, config, corp.client(&issued));
+        let client = try_connect(&mut lab, config, corp.client(&issued));
         assert!(client.is_up(), "{identity}: {:?}", lab.events);
         assert_eq!(lab.only().peer_id, identity);
     }
 }
 
-/// Constraints on host names do not keep an authority from writing one into a subject, or into a mail address.
+/// DNS name constraints do not stop a CA from putting a host name into a subject or an email address.
 //= test IK-46
 #[test]
-fn no_identity_passes_for_one_of_another_kind() {
+fn identity_of_another_type_is_rejected() {
     let corp = Corp::new(Key::P256);
     let issued = corp.root.issue("boss.corp.org", &["eve@boss.corp.org"], Key::P256);
     let subject = Identity::subject_of(credential(&issued).certificate());
@@ -144,21 +144,25 @@ fn no_identity_passes_for_one_of_another_kind() {
             let config = Config { local_id: identity.clone(), ..client_config("anna") };
             let (mut client, first) = start(&mut lab, config, corp.client(&issued));
             if by_tls {
-                client.log_in_by_tls("boss.corp.org", crypto::tls::Version::Tls13, false);
+                client.log_in_with_tls("boss.corp.org", crypto::tls::Version::Tls13, false);
             }
             lab.settle(&mut client, first);
-            let told = |event: &Event| matches!(event, Event::Refused { reason, .. } if reason.contains("another kind"));
-            assert!(lab.records.is_empty() && lab.events.iter().any(told), "{identity}: {:?}", lab.events);
+            let reported = |event: &Event| matches!(event, Event::Refused { reason, .. } if reason.contains("identity type does not match"));
+            assert!(
+                lab.records.is_empty() && lab.events.iter().any(reported),
+                "{identity}: {:?}",
+                lab.events
+            );
         }
     }
 }
 
-/// While a company changes its authority the gateway has a certificate of each, and a client trusts one of them.
+/// During a CA rollover the gateway has a certificate from each CA, and a client trusts one of them.
 //= test IK-45
 #[test]
-fn both_sides_say_whom_they_trust() {
-    let (corp, next) = (Corp::new(Key::P256), Authority::root("Next"));
-    let hash = |root: &Authority| sha1(&[&trusting(root).certificates()[0].spki]).to_vec();
+fn certreq_selects_gateway_certificate() {
+    let (corp, next) = (Corp::new(Key::P256), Ca::root("Next"));
+    let hash = |root: &Ca| sha1(&[&trusting(root).certificates()[0].spki]).to_vec();
     let mut newer = next.issue("gateway", &["gw.example.org"], Key::P256);
     newer.certificate.push_str(&next.certificate);
     let mut gateway = corp.policy(|_| {});
@@ -168,27 +172,31 @@ fn both_sides_say_whom_they_trust() {
         let mut lab = Lab::with(gateway.clone());
         let mut config = client_config("anna");
         let own = [PayloadType::IDi, PayloadType::CERT, PayloadType::AUTH, PayloadType::CP, PayloadType::SA];
-        let own = own.into_iter().chain([PayloadType::TSi, PayloadType::TSr]).map(Said::Own);
-        let request = CertReq { encoding: CertEncoding::X509_SIGNATURE, authorities: hash(trusted) };
-        config.dialect.auth = own.chain([Said::Always(request.into())]).collect();
-        let certificates = Certificates { authorities: Some(trusting(trusted)), ..corp.anna(Key::P256) };
+        let own = own.into_iter().chain([PayloadType::TSi, PayloadType::TSr]).map(PayloadSlot::Own);
+        let request = CertReq { encoding: CertEncoding::X509_SIGNATURE, ca_hashes: hash(trusted) };
+        config.dialect.auth = own.chain([PayloadSlot::Always(request.into())]).collect();
+        let certificates = Certificates { trust_store: Some(trusting(trusted)), ..corp.anna(Key::P256) };
         let (mut client, first) = start(&mut lab, config, certificates);
         let reply = lab.deliver(&first[0]);
-        let told = Message::parse(&reply[0].octets).unwrap().payloads;
-        assert_eq!(told.cert_reqs().next().unwrap().authorities, hash(&corp.root));
-        let auth = lab.answer(&mut client, &reply);
+        let reported = Message::parse(&reply[0].octets).unwrap().payloads;
+        assert_eq!(reported.cert_reqs().next().unwrap().ca_hashes, hash(&corp.root));
+        let auth = lab.client_handle(&mut client, &reply);
         lab.settle(&mut client, auth);
         assert!(client.is_up(), "{:?}", client.ended());
-        assert_eq!(lab.only().connection, gateway.connections[0].name, "a client chooses no connection");
+        assert_eq!(
+            lab.only().connection,
+            gateway.connections[0].name,
+            "CERTREQ must not select the connection"
+        );
     }
 }
 
-/// The reasons are the administrator's; the peer hears one word, whatever it was.
+/// Only the administrator sees the reason. The peer always gets AUTHENTICATION_FAILED.
 //= test IK-51
 #[test]
-fn who_does_not_get_in_learns_nothing() {
+fn refusal_does_not_reveal_reason() {
     let corp = Corp::new(Key::P256);
-    let stranger = Authority::root("Other");
+    let other = Ca::root("Other");
     let expired = |params: &mut rcgen::CertificateParams| params.not_after = rcgen::date_time_ymd(2023, 1, 1);
     let mail = |params: &mut rcgen::CertificateParams| {
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection];
@@ -196,8 +204,8 @@ fn who_does_not_get_in_learns_nothing() {
     let (root, anna) = (&corp.root, &["anna@example.org"][..]);
     let mut other_key = root.issue("anna", anna, Key::P256);
     let unlike = root.issue("anna", anna, Key::P256);
-    let lent = Credential {
-        above: Vec::new(),
+    let mismatched = Credential {
+        ca_key_hashes: Vec::new(),
         chain: credential(&unlike).chain.clone(),
         key: crypto::signature::SigningKey::from_pem(other_key.key.as_bytes()).unwrap(),
     };
@@ -205,8 +213,8 @@ fn who_does_not_get_in_learns_nothing() {
     let with = |issued: &Issued| corp.client(issued);
     for (what, certificates, reason) in [
         (
-            "of a stranger",
-            with(&stranger.issue("anna", anna, Key::P256)),
+            "untrusted CA",
+            with(&other.issue("anna", anna, Key::P256)),
             "a certificate of an authority that is not trusted",
         ),
         (
@@ -215,58 +223,58 @@ fn who_does_not_get_in_learns_nothing() {
             "a certificate that has expired, or is not valid yet",
         ),
         (
-            "for mail",
+            "email usage only",
             with(&root.issue_with("anna", anna, Key::P256, mail)),
             "a certificate for another purpose",
         ),
         (
-            "of somebody else",
+            "another identity",
             with(&root.issue("bob", &["bob@example.org"], Key::P256)),
-            "a certificate that does not name this identity",
+            "the certificate does not match the identity",
         ),
         (
-            "without its key",
-            Certificates { own: Some(Arc::new(lent)), ..corp.anna(Key::P256) },
-            "a wrong signature",
+            "wrong private key",
+            Certificates { own: Some(Arc::new(mismatched)), ..corp.anna(Key::P256) },
+            "invalid signature",
         ),
         (
-            "none at all",
+            "no certificate",
             Certificates { own: None, ..corp.anna(Key::P256) },
-            "another authentication method than configured",
+            "the authentication method does not match the configuration",
         ),
     ] {
         let mut lab = Lab::with(corp.policy(|_| {}));
-        let client = try_it(&mut lab, client_config("anna"), certificates);
-        assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)), "{what}");
+        let client = try_connect(&mut lab, client_config("anna"), certificates);
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{what}");
         assert!(lab.records.is_empty(), "{what}");
-        let told = |event: &Event| matches!(event, Event::Refused { reason: told, .. } if *told == reason);
-        assert!(lab.events.iter().any(told), "{what}: {:?}", lab.events);
+        let reported =
+            |event: &Event| matches!(event, Event::Refused { reason: reported, .. } if *reported == reason);
+        assert!(lab.events.iter().any(reported), "{what}: {:?}", lab.events);
     }
 }
 
-/// A client that believes a gateway of another authority would talk to anybody.
 #[test]
-fn a_client_turns_a_strange_gateway_down() {
-    let (corp, stranger) = (Corp::new(Key::P256), Corp::new(Key::P256));
+fn client_rejects_untrusted_gateway() {
+    let (corp, other) = (Corp::new(Key::P256), Corp::new(Key::P256));
     let mut lab = Lab::with(corp.policy(|_| {}));
-    let certificates = Certificates { authorities: Some(trusting(&stranger.root)), ..corp.anna(Key::P256) };
-    let client = try_it(&mut lab, client_config("anna"), certificates);
+    let certificates = Certificates { trust_store: Some(trusting(&other.root)), ..corp.anna(Key::P256) };
+    let client = try_connect(&mut lab, client_config("anna"), certificates);
     assert!(!client.is_up());
 }
 
-/// The requests of IKE_AUTH in fragments, and the answers to IKE_SA_INIT that they follow.
+/// Completes IKE_SA_INIT. Returns the client and the fragments of its IKE_AUTH request.
 fn fragments(lab: &mut Lab, corp: &Corp) -> (Client, Vec<Datagram>) {
     let (mut client, first) = start(lab, client_config("anna"), corp.anna(Key::P256));
     let reply = lab.deliver(&first[0]);
-    let auth = lab.answer(&mut client, &reply);
+    let auth = lab.client_handle(&mut client, &reply);
     assert!(auth.len() > 2, "{} fragments", auth.len());
     (client, auth)
 }
 
-/// In any order, each twice, with forged ones among them.
+/// Fragments arrive out of order and duplicated, with forged ones among them.
 //= test IK-108
 #[test]
-fn forged_fragments_displace_none() {
+fn forged_fragments_do_not_disturb_reassembly() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(corp.policy(|_| {}));
     let (mut client, auth) = fragments(&mut lab, &corp);
@@ -278,7 +286,7 @@ fn forged_fragments_displace_none() {
             assert!(lab.deliver(&forged).is_empty());
             assert_eq!(lab.drops.pop(), Some(DropReason::Integrity));
         }
-        // Of a message that claims to be cut into more pieces: nobody vouches for it.
+        // A forged fragment that claims a higher total must fail the integrity check.
         let mut forged = fragment.clone();
         forged.octets[35] += 1;
         assert!(lab.deliver(&forged).is_empty());
@@ -291,7 +299,7 @@ fn forged_fragments_displace_none() {
     assert!(client.is_up(), "{:?}", lab.events);
 }
 
-/// All fragments of the reply again, as they were, and once for each time that the request comes again.
+/// Each retransmitted request triggers exactly one identical copy of all reply fragments.
 //= test IK-15
 //= test EX-1
 //= test IK-110
@@ -306,18 +314,18 @@ fn a_repeated_request_gets_all_fragments_again_from_any_node() {
     assert_eq!(send(&mut lab), reply);
     lab.take_over();
     assert_eq!(send(&mut lab), reply, "by the next owner");
-    lab.answer(&mut client, &reply);
-    lab.assert_in_step(&client);
+    lab.client_handle(&mut client, &reply);
+    lab.assert_in_sync(&client);
 }
 
-/// What was gathered dies with the owner. The half-open SA is mirrored, so the client needs no more than to repeat itself.
+/// Reassembly state is lost with the owner. The standby has the half-open SA, so a retransmission is enough.
 #[test]
-fn the_owner_dies_between_two_fragments() {
+fn auth_survives_takeover_between_fragments() {
     let corp = Corp::new(Key::P256);
     for delivered in 0..3 {
         let mut lab = Lab::with(corp.policy(|_| {}));
         let (mut client, auth) = fragments(&mut lab, &corp);
-        let mirrored = lab.engine(|engine, ctx| engine.take_fresh(ctx));
+        let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx));
         auth.iter().take(delivered).for_each(|fragment| assert!(lab.deliver(fragment).is_empty()));
         lab.take_over_with(|_, _| mirrored);
         auth.iter().skip(delivered).for_each(|fragment| {
@@ -327,14 +335,14 @@ fn the_owner_dies_between_two_fragments() {
         });
         lab.settle(&mut client, auth);
         assert!(client.is_up(), "{delivered}: {:?}", lab.events);
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
         let initiated =
             |event: &&Event| matches!(event, Event::Exchange { result: ExchangeResult::Done, .. });
         assert_eq!(lab.events.iter().filter(initiated).count(), 2, "one IKE_SA_INIT and one IKE_AUTH");
     }
 }
 
-/// Half-open SAs of many strangers that send all fragments but one: memory has an end, and an honest client gets in.
+/// Many peers send all fragments but one. Memory stays bounded, and a legitimate client still connects.
 //= test IK-108
 #[test]
 fn unfinished_messages_are_bounded_in_memory_and_time() {
@@ -345,19 +353,19 @@ fn unfinished_messages_are_bounded_in_memory_and_time() {
         lab.outside = Some(Ipv4Addr::new(203, 0, 113, peer).into());
         let (mut client, first) = start(&mut lab, client_config("anna"), anna.clone());
         let mut to_gateway = first;
-        // A cookie may be asked for in between.
+        // The gateway may request a cookie first.
         while to_gateway.len() == 1 {
             let reply = lab.deliver(&to_gateway[0]);
-            to_gateway = lab.answer(&mut client, &reply);
+            to_gateway = lab.client_handle(&mut client, &reply);
         }
         to_gateway.pop();
         to_gateway.iter().for_each(|fragment| assert!(lab.deliver(fragment).is_empty()));
         lab.now += 1;
     }
-    let gathered = lab.endpoint.as_ref().unwrap().gathered();
-    assert!((1..=ipsec::limits::GATHERED_PER_SEGMENT).contains(&gathered), "{gathered}");
-    let client = try_it(&mut lab, client_config("anna"), anna);
+    let buffered = lab.endpoint.as_ref().unwrap().fragment_bytes();
+    assert!((1..=ipsec::limits::REASSEMBLY_PER_SEGMENT).contains(&buffered), "{buffered}");
+    let client = try_connect(&mut lab, client_config("anna"), anna);
     assert!(client.is_up(), "{:?}", lab.drops);
     lab.sleep(ipsec::limits::HALF_OPEN_MS);
-    assert_eq!(lab.endpoint.as_ref().unwrap().gathered(), 0);
+    assert_eq!(lab.endpoint.as_ref().unwrap().fragment_bytes(), 0);
 }

@@ -1,6 +1,6 @@
-//! What a client is told of the inside, and only where it asks.
+//! Configuration attributes are sent only if the client requests them.
 
-use ipsec::client::{Config, Dialect, Said};
+use ipsec::client::{Config, Dialect, PayloadSlot};
 use ipsec::types::MessageId;
 use ipsec::wire::{
     self, ConfigAttribute, ConfigAttributeType as Kind, ConfigType, ExchangeType, Payload, PayloadType,
@@ -10,17 +10,17 @@ use ipsec::wire::{
 use crate::lab::{Lab, client_config, policy};
 use crate::liar;
 
-/// The reply to a client that asks for an address and for these.
-fn told(gateway: ipsec::policy::Gateway, asked: &[Kind]) -> Vec<ConfigAttribute> {
-    let kinds = [&[Kind::INTERNAL_IP4_ADDRESS], asked].concat();
+/// Returns the reply to a client that requests an address and these attributes.
+fn reply_attributes(gateway: ipsec::policy::Gateway, requested: &[Kind]) -> Vec<ConfigAttribute> {
+    let kinds = [&[Kind::INTERNAL_IP4_ADDRESS], requested].concat();
     let attributes = kinds.into_iter().flat_map(|kind| [kind.0.to_be_bytes(), [0, 0]].concat());
     let body: Vec<u8> = [ConfigType::CFG_REQUEST.0, 0, 0, 0].into_iter().chain(attributes).collect();
     let request = Payload::Config(wire::Config::parse(&body).unwrap());
-    let own = |kind| Said::Own(kind);
+    let own = |kind| PayloadSlot::Own(kind);
     let auth = vec![
         own(PayloadType::IDi),
         own(PayloadType::AUTH),
-        Said::Always(request),
+        PayloadSlot::Always(request),
         own(PayloadType::SA),
         own(PayloadType::TSi),
         own(PayloadType::TSr),
@@ -38,7 +38,7 @@ fn told(gateway: ipsec::policy::Gateway, asked: &[Kind]) -> Vec<ConfigAttribute>
 //= test EX-17
 //= test DN-1
 #[test]
-fn who_asks_is_told() {
+fn requested_attributes_are_returned() {
     let mut gateway = policy();
     gateway.pools[0].domains = vec!["corp.example.org".into(), "lab.example.org".into()];
     let domain = |name: &str| ConfigAttribute::DnsDomain(name.as_bytes().to_vec());
@@ -47,12 +47,12 @@ fn who_asks_is_told() {
         ConfigAttribute::Ip4Dns(Some([10, 10, 0, 53].into())),
     ];
     let subnet = ConfigAttribute::Ip4Subnet(Some(([10, 10, 0, 0].into(), [255, 255, 255, 0].into())));
-    for (asked, more) in [
+    for (requested, more) in [
         (vec![], vec![]),
         (vec![Kind::INTERNAL_DNS_DOMAIN], vec![domain("corp.example.org"), domain("lab.example.org")]),
         (vec![Kind::INTERNAL_IP4_SUBNET, Kind::INTERNAL_IP6_SUBNET], vec![subnet]),
         (vec![Kind::APPLICATION_VERSION], vec![ConfigAttribute::ApplicationVersion(vec![])]),
-        // Of these there is nothing to tell.
+        // The gateway has no values for these.
         (
             vec![
                 Kind::INTERNAL_IP4_NETMASK,
@@ -64,28 +64,32 @@ fn who_asks_is_told() {
             vec![],
         ),
     ] {
-        assert_eq!(told(gateway.clone(), &asked), [&always[..], &more].concat(), "{asked:?}");
+        assert_eq!(
+            reply_attributes(gateway.clone(), &requested),
+            [&always[..], &more].concat(),
+            "{requested:?}"
+        );
     }
-    let told_kinds = told(gateway.clone(), &[Kind::SUPPORTED_ATTRIBUTES]);
-    let Some(ConfigAttribute::SupportedAttributes(kinds)) = told_kinds.last() else {
-        panic!("{told_kinds:?}")
+    let attributes = reply_attributes(gateway.clone(), &[Kind::SUPPORTED_ATTRIBUTES]);
+    let Some(ConfigAttribute::SupportedAttributes(kinds)) = attributes.last() else {
+        panic!("{attributes:?}")
     };
     assert!(kinds.contains(&Kind::INTERNAL_DNS_DOMAIN) && !kinds.contains(&Kind::INTERNAL_DNSSEC_TA));
 
-    // Domains without servers for them would be lost to the client.
+    // Domains are useless without DNS servers, so they are omitted.
     gateway.pools[0].dns.clear();
-    assert_eq!(told(gateway, &[Kind::INTERNAL_DNS_DOMAIN]).len(), 1);
+    assert_eq!(reply_attributes(gateway, &[Kind::INTERNAL_DNS_DOMAIN]).len(), 1);
 }
 
-/// Also later, and by who has no address of ours (RFC 7296, 2.20).
+/// The version can be requested after IKE_AUTH and without requesting an address (RFC 7296, 2.20).
 //= test IK-60
 #[test]
-fn a_version_is_asked_for_at_any_time() {
+fn version_can_be_requested_in_informational() {
     let mut lab = Lab::new();
     let client = lab.connect(client_config("anna"));
     let version = || ConfigAttribute::ApplicationVersion(vec![]);
     let request = wire::Config::new(ConfigType::CFG_REQUEST, vec![version()]);
     let payloads = Payloads::default().with(request);
-    let told = liar::ask(&mut lab, &client, ExchangeType::INFORMATIONAL, MessageId(2), payloads);
-    assert_eq!(told.config(), Some(&wire::Config::new(ConfigType::CFG_REPLY, vec![version()])));
+    let reply = liar::request(&mut lab, &client, ExchangeType::INFORMATIONAL, MessageId(2), payloads);
+    assert_eq!(reply.config(), Some(&wire::Config::new(ConfigType::CFG_REPLY, vec![version()])));
 }

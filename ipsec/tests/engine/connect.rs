@@ -1,19 +1,19 @@
-//! Getting in: inner addresses, another group asked for, a repeated first request, cookies, coming back.
+//! Initial exchanges: inner addresses, group negotiation, retransmitted IKE_SA_INIT, cookies and reconnection.
 
 use std::net::IpAddr;
 
 use crypto::cipher::Cipher;
 use crypto::kex::Group;
 use crypto::prf::Prf;
-use ipsec::client::{Client, Order};
+use ipsec::client::{Client, ClientCommand};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Decision, DropReason, Event};
-use ipsec::limits::{self, HALF_OPEN_CHANCE_MS, HALF_OPEN_PER_PLACE, HALF_OPEN_PER_SEGMENT};
+use ipsec::limits::{self, HALF_OPEN_MIN_AGE_MS, HALF_OPEN_PER_SEGMENT, HALF_OPEN_PER_SOURCE};
 use ipsec::policy::{Gateway, IkeProposal};
 use ipsec::record::Step;
 use ipsec::types::{EspSeq, Millis};
 
-use crate::authority::Key;
+use crate::ca::Key;
 use crate::certificates::{Corp, start};
 use crate::eap;
 use crate::lab::{Lab, aead, client_config, policy};
@@ -26,22 +26,26 @@ use crate::lab::{Lab, aead, client_config, policy};
 //= test IK-66
 //= test IK-80
 #[test]
-fn a_client_gets_in_with_an_inner_address() {
+fn client_connects_with_inner_address() {
     let mut lab = Lab::new();
     let client = lab.connect(client_config("anna"));
     let record = lab.only();
     assert_eq!(record.inner_addresses, client.addresses());
     assert_eq!(record.children[0].remote_ts[0].to_string(), "10.99.0.1/32", "narrowed to the lease");
     assert_eq!(record.children[0].local_ts[0].to_string(), "10.10.0.0/24");
-    assert_eq!(record.children[0].granted, EspSeq(ipsec::limits::FIRST_BLOCK), "the first block comes along");
+    assert_eq!(
+        record.children[0].granted,
+        EspSeq(ipsec::limits::FIRST_BLOCK),
+        "the first block is granted with the SA"
+    );
     assert!(lab.events.iter().any(|event| matches!(event, Event::Up { .. })));
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
 }
 
 //= test IK-58
 //= test IK-60
 #[test]
-fn both_families_are_leased_and_one_when_the_other_is_not_there() {
+fn every_available_family_is_leased() {
     let mut lab = Lab::new();
     let client = lab.connect(ipsec::client::Config { ask_ip6: true, ..client_config("anna") });
     assert_eq!(client.addresses().len(), 2);
@@ -56,19 +60,19 @@ fn both_families_are_leased_and_one_when_the_other_is_not_there() {
 
 //= test IK-23
 #[test]
-fn another_group_is_asked_for_and_taken() {
+fn invalid_ke_payload_selects_another_group() {
     let mut lab = Lab::new();
     let mut config = client_config("anna");
     let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha256, Group::Ecp384);
     config.ike.insert(0, other);
     let client = lab.connect(config);
     assert_eq!(lab.only().suite.group, Group::Curve25519);
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
 }
 
 //= test IK-15
 #[test]
-fn a_repeated_first_request_gets_the_same_octets() {
+fn retransmitted_init_gets_identical_reply() {
     let mut lab = Lab::new();
     let (_, first) = lab.client(client_config("anna"));
     let replies = (lab.deliver(&first[0]), lab.deliver(&first[0]));
@@ -79,7 +83,7 @@ fn a_repeated_first_request_gets_the_same_octets() {
 //= test IK-20
 //= test IK-22
 #[test]
-fn under_load_an_address_must_be_proven() {
+fn cookie_is_required_under_load() {
     let mut lab = Lab::new();
     for number in 0..limits::HALF_OPEN_BEFORE_COOKIE {
         let (_, first) = lab.client(client_config(&format!("flood{number}")));
@@ -89,57 +93,57 @@ fn under_load_an_address_must_be_proven() {
     let (_, first) = lab.client(client_config("stranger"));
     let reply = lab.deliver(&first[0]);
     assert!(reply[0].octets.len() < 100, "a cookie and nothing else");
-    assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), before, "no state for an unproven address");
+    assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), before, "no state is created without a cookie");
     lab.connect(client_config("anna"));
 }
 
-/// An IKE_SA_INIT from there, with a cookie where one is asked for, and nothing more.
-fn begin_only(lab: &mut Lab, from: &str) {
+/// Sends only IKE_SA_INIT from `from`, repeated with a cookie if one is requested.
+fn send_init_only(lab: &mut Lab, from: &str) {
     lab.outside = Some(from.parse().unwrap());
     let (mut client, first) = lab.client(client_config("flood"));
     let reply = lab.deliver(&first[0]);
-    // Without a cookie it is at IKE_AUTH by now, on another port.
-    for again in lab.answer(&mut client, &reply).iter().filter(|it| it.peer.port() == 500) {
+    // If no cookie was requested, the next message is IKE_AUTH on another port, which is skipped.
+    for again in lab.client_handle(&mut client, &reply).iter().filter(|it| it.peer.port() == 500) {
         lab.deliver(again);
     }
 }
 
-/// One who can answer cookies has a few places, and nobody else has fewer for it. More of the same network are no others.
+/// A source that answers cookies is limited to its quota and does not affect others. One IPv6 /64 is one source.
 //= test EX-14
 #[test]
-fn a_flood_from_one_place_takes_the_room_of_nobody_else() {
+fn flood_from_one_source_does_not_block_others() {
     let waiting = |lab: &Lab| lab.endpoint.as_ref().unwrap().half_open();
-    let places: [fn(usize) -> String; 2] =
+    let sources: [fn(usize) -> String; 2] =
         [|_| "203.0.113.9".into(), |number| format!("2001:db8:7:7::{number:x}")];
-    for from in places {
+    for from in sources {
         let mut lab = Lab::new();
-        (0..HALF_OPEN_PER_PLACE + 20).for_each(|number| begin_only(&mut lab, &from(number)));
-        assert_eq!(waiting(&lab), HALF_OPEN_PER_PLACE);
+        (0..HALF_OPEN_PER_SOURCE + 20).for_each(|number| send_init_only(&mut lab, &from(number)));
+        assert_eq!(waiting(&lab), HALF_OPEN_PER_SOURCE);
         assert_eq!(lab.drops, [DropReason::Overload; 20]);
         lab.outside = None;
         let mut anna = lab.connect(client_config("anna"));
-        let end = lab.ask(&mut anna, Order::Delete);
+        let end = lab.client_command(&mut anna, ClientCommand::Delete);
         lab.settle(&mut anna, end);
 
         lab.drops.clear();
-        lab.now += HALF_OPEN_CHANCE_MS;
-        (0..HALF_OPEN_PER_PLACE + 1).for_each(|number| begin_only(&mut lab, &from(900 + number)));
-        assert_eq!(waiting(&lab), HALF_OPEN_PER_PLACE, "the oldest have given way");
-        assert_eq!(lab.drops, [DropReason::Overload], "the new ones have their time, too");
+        lab.now += HALF_OPEN_MIN_AGE_MS;
+        (0..HALF_OPEN_PER_SOURCE + 1).for_each(|number| send_init_only(&mut lab, &from(900 + number)));
+        assert_eq!(waiting(&lab), HALF_OPEN_PER_SOURCE, "the oldest were evicted");
+        assert_eq!(lab.drops, [DropReason::Overload], "the new entries also get their grace period");
     }
 }
 
-/// From so many places that all room is taken: whoever is alone stays.
+/// When many sources fill the table, a source with a single entry is not evicted.
 //= test EX-14
 #[test]
-fn who_is_alone_stays_when_all_room_is_taken() {
+fn single_entry_source_survives_full_table() {
     let mut lab = Lab::new();
     let (mut anna, first) = lab.client(client_config("anna"));
     let reply = lab.deliver(&first[0]);
-    let auth = lab.answer(&mut anna, &reply);
+    let auth = lab.client_handle(&mut anna, &reply);
     for number in 0..2 * HALF_OPEN_PER_SEGMENT {
         lab.now += 1;
-        begin_only(&mut lab, &format!("203.0.113.{}", number % 16));
+        send_init_only(&mut lab, &format!("203.0.113.{}", number % 16));
     }
     assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), HALF_OPEN_PER_SEGMENT);
     lab.outside = None;
@@ -149,7 +153,7 @@ fn who_is_alone_stays_when_all_room_is_taken() {
 
 //= test IK-54
 #[test]
-fn who_connects_again_keeps_the_address_and_the_old_sa_goes() {
+fn reconnect_keeps_address_and_replaces_old_sa() {
     for initial_contact in [true, false] {
         let mut lab = Lab::new();
         let mut old = lab.connect(client_config("anna"));
@@ -157,11 +161,11 @@ fn who_connects_again_keeps_the_address_and_the_old_sa_goes() {
         let (mut new, first) = lab.client(config);
         lab.settle(&mut new, first);
         assert_eq!(new.addresses(), old.addresses());
-        let told = lab.sent.len();
+        let sent_before = lab.sent.len();
         let deletes = lab.sleep(0);
-        assert_eq!(deletes.is_empty(), initial_contact || told == lab.sent.len());
+        assert_eq!(deletes.is_empty(), initial_contact || sent_before == lab.sent.len());
         let left: Vec<_> = lab.sent.iter().rev().take(2).cloned().collect();
-        let answers = lab.answer(&mut old, &left.iter().map(flip).collect::<Vec<_>>());
+        let answers = lab.client_handle(&mut old, &left.iter().map(flip).collect::<Vec<_>>());
         answers.iter().for_each(|answer| {
             lab.deliver(answer);
         });
@@ -169,46 +173,46 @@ fn who_connects_again_keeps_the_address_and_the_old_sa_goes() {
     }
 }
 
-/// A client that is behind IKE_SA_INIT, and its IKE_AUTH, which has not arrived.
-fn half_way(lab: &mut Lab) -> (Client, Vec<Datagram>) {
+/// Completes IKE_SA_INIT. Returns the client and its undelivered IKE_AUTH request.
+fn complete_init(lab: &mut Lab) -> (Client, Vec<Datagram>) {
     let (mut client, first) = lab.client(client_config("anna"));
     let reply = lab.deliver(&first[0]);
-    let auth = lab.answer(&mut client, &reply);
+    let auth = lab.client_handle(&mut client, &reply);
     (client, auth)
 }
 
 #[test]
-fn an_attempt_that_was_given_up_does_not_put_out_the_one_after_it() {
+fn abandoned_attempt_does_not_replace_newer_sa() {
     for at_the_standby in [false, true] {
         let mut lab = Lab::new();
-        let (_, recorded) = half_way(&mut lab);
-        let mirrored = lab.engine(|engine, ctx| engine.take_fresh(ctx)).unwrap();
+        let (_, recorded) = complete_init(&mut lab);
+        let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx)).unwrap();
         lab.sleep(4_000);
         let client = lab.connect(client_config("anna"));
         if at_the_standby {
             lab.take_over();
             lab.engine(|engine, ctx| engine.import(&mirrored, 4_000, ctx)).unwrap();
         }
-        assert_eq!(lab.deliver(&recorded[0]).len(), 1, "it is answered");
-        lab.assert_in_step(&client);
+        assert_eq!(lab.deliver(&recorded[0]).len(), 1, "the late IKE_AUTH gets a response");
+        lab.assert_in_sync(&client);
     }
 }
 
 #[test]
-fn an_attempt_that_was_given_up_does_not_keep_out_the_one_after_it() {
+fn abandoned_attempt_does_not_block_newer_attempt() {
     let mut lab = Lab::new();
-    let (_, recorded) = half_way(&mut lab);
+    let (_, recorded) = complete_init(&mut lab);
     lab.sleep(4_000);
-    let (mut client, auth) = half_way(&mut lab);
+    let (mut client, auth) = complete_init(&mut lab);
     lab.sleep(4_000);
     lab.deliver(&recorded[0]);
-    let ghost = lab.only().spi;
+    let abandoned = lab.only().spi;
     lab.settle(&mut client, auth);
-    assert!(client.is_up() && lab.only().spi != ghost);
+    assert!(client.is_up() && lab.only().spi != abandoned);
 }
 
 #[test]
-fn an_sa_of_a_clock_that_was_ahead_keeps_nobody_out() {
+fn sa_with_future_timestamp_does_not_block_reconnect() {
     let mut lab = Lab::new();
     lab.now += 3_600_000;
     lab.connect(client_config("anna"));
@@ -218,7 +222,7 @@ fn an_sa_of_a_clock_that_was_ahead_keeps_nobody_out() {
     assert_eq!(lab.only().spi, client.ike_keys().last().unwrap().1);
 }
 
-/// What a decision gives to a client.
+/// Returns the inner addresses that a decision leases.
 fn offered(decision: &Decision) -> Vec<IpAddr> {
     let established = decision.change.steps.iter().find_map(|step| match step {
         Step::Establish(record) => Some(record.inner_addresses.clone()),
@@ -227,22 +231,25 @@ fn offered(decision: &Decision) -> Vec<IpAddr> {
     established.unwrap()
 }
 
-/// A client up to its last IKE_AUTH, and the decision on that.
-fn decided(lab: &mut Lab, (mut client, mut request): (Client, Vec<Datagram>)) -> (Client, Decision) {
+/// Runs a client up to its last IKE_AUTH request. Returns it with the uncommitted decision.
+fn run_until_decision(
+    lab: &mut Lab,
+    (mut client, mut request): (Client, Vec<Datagram>),
+) -> (Client, Decision) {
     lab.hold = true;
     while lab.held.is_empty() {
         let replies: Vec<_> = request.iter().flat_map(|datagram| lab.deliver(datagram)).collect();
         assert!(!(replies.is_empty() && lab.held.is_empty()), "{:?}", lab.drops);
-        request = lab.answer(&mut client, &replies);
+        request = lab.client_handle(&mut client, &replies);
     }
     lab.hold = false;
     (client, lab.held.pop().unwrap())
 }
 
-/// Segments offer free addresses without asking each other; apply refuses the slower one. Its client is not to wait until it
-/// asks again, however it has proved itself, and however many fragments that took.
+/// Segments lease addresses without coordination, and the state machine rejects the slower change. That client must not
+/// have to retransmit, whatever its authentication method and number of fragments.
 #[test]
-fn an_address_that_was_taken_meanwhile_is_replaced_at_once() {
+fn address_conflict_is_retried_immediately() {
     let (corp, password) = (Corp::new(Key::P256), Corp::new(Key::Rsa));
     type Begin = fn(&mut Lab, &Corp) -> (Client, Vec<Datagram>);
     let begins: [(Gateway, &Corp, Begin); 3] = [
@@ -252,35 +259,39 @@ fn an_address_that_was_taken_meanwhile_is_replaced_at_once() {
     ];
     for (gateway, corp, begin) in begins {
         let mut lab = Lab::with(gateway);
-        let begun = begin(&mut lab, corp);
-        let (mut client, first) = decided(&mut lab, begun);
-        let replies = lab.taken(&first);
+        let started = begin(&mut lab, corp);
+        let (mut client, first) = run_until_decision(&mut lab, started);
+        let replies = lab.reject_with_conflict(&first);
         assert!(!replies.is_empty(), "{:?}", lab.drops);
-        lab.answer(&mut client, &replies);
+        lab.client_handle(&mut client, &replies);
         assert!(client.is_up(), "{:?}", client.ended());
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
     }
 }
 
 #[test]
-fn it_is_decided_anew_by_what_is_left_and_not_for_ever() {
+fn address_conflict_retries_are_bounded() {
     let mut lab = Lab::new();
     let (anna, bert) = (lab.client(client_config("anna")), lab.client(client_config("bert")));
-    let ((mut anna, quicker), (mut bert, slower)) = (decided(&mut lab, anna), decided(&mut lab, bert));
-    assert_eq!(offered(&quicker), offered(&slower), "both segments think that it is free");
+    let ((mut anna, quicker), (mut bert, slower)) =
+        (run_until_decision(&mut lab, anna), run_until_decision(&mut lab, bert));
+    assert_eq!(offered(&quicker), offered(&slower), "both segments consider the address free");
     let reply = lab.commit(quicker).unwrap();
-    lab.answer(&mut anna, &reply);
+    lab.client_handle(&mut anna, &reply);
     lab.hold = true;
-    for anew in 0..limits::ANEW_MAX {
-        lab.taken(&slower);
+    for retries in 0..limits::AUTH_RETRIES_MAX {
+        lab.reject_with_conflict(&slower);
         let again = lab.held.pop().unwrap();
-        assert_ne!(offered(&again), anna.addresses(), "decided anew {anew} times");
+        assert_ne!(offered(&again), anna.addresses(), "after {retries} retries");
     }
-    assert!(lab.taken(&slower).is_empty() && lab.held.is_empty(), "then its client has to ask again");
+    assert!(
+        lab.reject_with_conflict(&slower).is_empty() && lab.held.is_empty(),
+        "after the last retry the client has to retransmit"
+    );
     lab.hold = false;
     lab.now += limits::RETRANSMIT_FIRST_MS;
-    let asked = bert.timeout(Millis(lab.now), &mut lab.rng).datagrams;
-    lab.settle(&mut bert, asked);
+    let request = bert.timeout(Millis(lab.now), &mut lab.rng).datagrams;
+    lab.settle(&mut bert, request);
     assert!(anna.is_up() && bert.is_up() && anna.addresses() != bert.addresses());
 }
 

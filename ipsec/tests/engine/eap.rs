@@ -1,7 +1,7 @@
-//! A user name and a password: who gets in, what those learn who do not, and an owner that dies at any step.
+//! EAP-MSCHAPv2: admission, information disclosed on refusal, and owner failure at every step.
 
 use crypto::mschapv2::PasswordHash;
-use ipsec::client::{Certificates, Client, Config, End, Order};
+use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Event, ExchangeResult};
 use ipsec::policy::{Auth, Gateway, IdPattern, Identity, User};
@@ -9,17 +9,17 @@ use ipsec::types::MessageId;
 use ipsec::wire::mschapv2::Response;
 use ipsec::wire::{self, AuthMethod, Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
 
-use crate::authority::Key;
+use crate::ca::Key;
 use crate::certificates::{Corp, start};
 use crate::lab::{Lab, client_config};
 use crate::liar;
 
 pub const ANNA: &str = "anna@example.org";
 pub const PASSWORD: &str = "correct horse";
-/// IKE_SA_INIT, and IKE_AUTH five times.
+/// IKE_SA_INIT and five IKE_AUTH requests.
 const REQUESTS: usize = 6;
 
-/// Passwords for Anna, and for somebody whom no connection lets in.
+/// Returns a policy with passwords for Anna and for a user that no connection admits.
 pub fn policy(corp: &Corp) -> Gateway {
     let mut gateway = corp.policy(|connection| connection.remote_auth = Auth::Eap);
     let ids = [ANNA, "eva@elsewhere.org"].map(|id| IdPattern(id.into())).to_vec();
@@ -27,7 +27,7 @@ pub fn policy(corp: &Corp) -> Gateway {
     gateway
 }
 
-/// A client that tells its address in IDi, as Windows does, and its first request.
+/// Starts a client that sends its address in IDi, as Windows does. Returns it with its first request.
 pub fn log_in(lab: &mut Lab, corp: &Corp, name: &str, password: &str) -> (Client, Vec<Datagram>) {
     let config = Config { local_id: Identity::parse(crate::lab::CLIENT), ..client_config("anna") };
     let certificates = Certificates { own: None, ..corp.anna(Key::P256) };
@@ -43,32 +43,32 @@ pub fn send(lab: &mut Lab, request: &[Datagram]) -> Vec<Datagram> {
 //= test EX-8
 //= test IK-48
 #[test]
-fn a_password_lets_in_and_nothing_is_committed_before() {
+fn password_login_commits_only_after_last_request() {
     let corp = Corp::new(Key::Rsa);
     let mut lab = Lab::with(policy(&corp));
     let (mut client, mut request) = log_in(&mut lab, &corp, "CORP\\Anna@example.org", PASSWORD);
     for step in 1..=REQUESTS {
         assert!(lab.records.is_empty() && !client.is_up(), "before request {step}");
         let reply = send(&mut lab, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
-    lab.assert_in_step(&client);
-    assert_eq!(lab.only().peer_id, Identity::parse(ANNA), "the user, in whatever way it is written");
-    let asked = lab.ask(&mut client, Order::Liveness);
-    lab.settle(&mut client, asked);
-    let asked = lab.ask(&mut client, Order::RekeyIke);
-    lab.settle(&mut client, asked);
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
+    assert_eq!(lab.only().peer_id, Identity::parse(ANNA), "the user name is normalized");
+    let sent_request = lab.client_command(&mut client, ClientCommand::Liveness);
+    lab.settle(&mut client, sent_request);
+    let sent_request = lab.client_command(&mut client, ClientCommand::RekeyIke);
+    lab.settle(&mut client, sent_request);
+    lab.assert_in_sync(&client);
 }
 
-/// The administrator is told what it was, once. The peer sees the same course, to the octet.
+/// The reason is reported to the administrator once. The peer sees the same message lengths in every case.
 //= test IK-51
 #[test]
-fn whoever_is_refused_learns_nothing() {
-    // Its signatures have one length.
+fn refusal_does_not_reveal_reason() {
+    // Ed25519 signatures have a fixed length.
     let corp = Corp::new(Key::Ed25519);
-    let mut courses = Vec::new();
+    let mut traces = Vec::new();
     for (name, password, reason) in [
         (ANNA, "battery staple", "wrong password"),
         ("nobody@example.org", PASSWORD, "no password for this user"),
@@ -78,59 +78,60 @@ fn whoever_is_refused_learns_nothing() {
         let mut lab = Lab::with(policy(&corp));
         let (mut client, first) = log_in(&mut lab, &corp, name, password);
         lab.settle(&mut client, first);
-        assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)), "{name}");
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{name}");
         assert!(lab.records.is_empty(), "{name}");
         let refused = lab.events.iter().filter_map(|event| match event {
             Event::Refused { reason, .. } => Some(*reason),
             _ => None,
         });
         assert_eq!(refused.collect::<Vec<_>>(), [reason]);
-        courses.push(lab.sent.iter().map(|datagram| datagram.octets.len()).collect::<Vec<_>>());
+        traces.push(lab.sent.iter().map(|datagram| datagram.octets.len()).collect::<Vec<_>>());
     }
-    assert!(courses.iter().all(|course| *course == courses[0]), "{courses:?}");
+    assert!(traces.iter().all(|trace| *trace == traces[0]), "{traces:?}");
 }
 
-/// Where nobody logs in by password, a client without AUTH hears what everybody hears; and who shows a key is no user.
+/// An EAP client on a connection without EAP, and a PSK client on an EAP connection, get the usual
+/// AUTHENTICATION_FAILED.
 //= test IK-51
 #[test]
-fn another_method_than_configured() {
+fn wrong_method_is_refused() {
     let corp = Corp::new(Key::P256);
     for gateway in [corp.policy(|_| {}), corp.policy(|connection| connection.local_auth = Auth::Psk)] {
         let mut lab = Lab::with(gateway);
         let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         lab.settle(&mut client, first);
-        assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
     }
-    // A password is never asked for by a gateway that shows no certificate: whoever knows the key could read it.
+    // A gateway without a certificate never requests a password: any holder of the pre-shared key could obtain it.
     let mut by_key = policy(&corp);
     by_key.connections[0].local_auth = Auth::Psk;
     let mut lab = Lab::with(by_key);
     let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     lab.settle(&mut client, first);
-    assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
 
     let mut lab = Lab::with(policy(&corp));
     let certificates = Certificates { own: None, ..corp.anna(Key::P256) };
     let (mut client, first) = start(&mut lab, client_config("anna"), certificates);
     lab.settle(&mut client, first);
-    assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
 }
 
-/// It says so, once, and keeps its password.
+/// The client notifies the gateway once and does not use its password.
 //= test IK-53
 #[test]
-fn a_client_turns_a_strange_gateway_down() {
-    let (corp, stranger) = (Corp::new(Key::P256), Corp::new(Key::P256));
-    let mut lab = Lab::with(policy(&stranger));
+fn client_rejects_untrusted_gateway() {
+    let (corp, other) = (Corp::new(Key::P256), Corp::new(Key::P256));
+    let mut lab = Lab::with(policy(&other));
     let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     lab.settle(&mut client, first);
-    assert_eq!(client.ended(), Some(End::NotAuthentic), "{:?}", lab.drops);
+    assert_eq!(client.ended(), Some(EndReason::NotAuthentic), "{:?}", lab.drops);
     assert!(lab.records.is_empty());
 }
 
 //= test IK-15
 #[test]
-fn every_request_that_comes_again_gets_the_same_octets() {
+fn every_retransmission_gets_identical_reply() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(policy(&corp));
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
@@ -140,26 +141,31 @@ fn every_request_that_comes_again_gets_the_same_octets() {
         assert!(!reply.is_empty(), "request {step}: {:?}", lab.drops);
         assert_eq!(send(&mut lab, &request), reply, "request {step}");
         if let Some(before) = before.filter(|_| step > 2) {
-            assert!(send(&mut lab, &before).is_empty(), "the one before request {step} is history");
+            assert!(
+                send(&mut lab, &before).is_empty(),
+                "the request before request {step} is outside the window"
+            );
         }
-        before = Some(std::mem::replace(&mut request, lab.answer(&mut client, &reply)));
+        before = Some(std::mem::replace(&mut request, lab.client_handle(&mut client, &reply)));
     }
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
 }
 
-/// The standby has heard of every step, in whatever order: the client notices nothing.
+/// The standby has received every step, in any order, so the client notices nothing.
 #[test]
-fn the_owner_dies_at_any_step() {
+fn login_survives_takeover_at_every_step() {
     let corp = Corp::new(Key::P256);
-    for (last, heard, reversed) in (1..REQUESTS).flat_map(|last| [(last, true, true), (last, false, false)]) {
+    for (last, delivered, reversed) in
+        (1..REQUESTS).flat_map(|last| [(last, true, true), (last, false, false)])
+    {
         let mut lab = Lab::with(policy(&corp));
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         let mut mirrored = Vec::new();
         for step in 1..=last {
             let reply = send(&mut lab, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.take_fresh(ctx)));
-            if step < last || heard {
-                request = lab.answer(&mut client, &reply);
+            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+            if step < last || delivered {
+                request = lab.client_handle(&mut client, &reply);
                 continue;
             }
             take_over(&mut lab, &mirrored);
@@ -171,15 +177,15 @@ fn the_owner_dies_at_any_step() {
         take_over(&mut lab, &mirrored);
         lab.settle(&mut client, request);
         assert!(client.is_up(), "after {last}: {:?} {:?}", client.ended(), lab.drops);
-        lab.assert_in_step(&client);
-        let begun = Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Done };
-        assert_eq!(lab.events.iter().filter(|event| **event == begun).count(), 1, "the client began once");
+        lab.assert_in_sync(&client);
+        let init_done = Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Done };
+        assert_eq!(lab.events.iter().filter(|event| **event == init_done).count(), 1, "only one IKE_SA_INIT");
     }
 }
 
-/// The last answer was lost, and the standby has not heard of it: the next owner gives one of its own, which fits.
+/// The last response was lost and never reached the standby. The next owner builds its own valid response.
 #[test]
-fn a_step_that_the_standby_has_not_heard_of() {
+fn login_survives_step_unknown_to_standby() {
     let corp = Corp::new(Key::P256);
     for last in 2..=REQUESTS {
         let mut lab = Lab::with(policy(&corp));
@@ -187,68 +193,69 @@ fn a_step_that_the_standby_has_not_heard_of() {
         let mut mirrored = Vec::new();
         for _ in 1..last {
             let reply = send(&mut lab, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.take_fresh(ctx)));
-            request = lab.answer(&mut client, &reply);
+            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+            request = lab.client_handle(&mut client, &reply);
         }
         let sent = lab.sent.len();
         lab.hold = true;
         send(&mut lab, &request);
-        // Replies before the end of IKE_AUTH may differ between owners (DESIGN, I3).
+        // Replies before the end of IKE_AUTH may differ between owners (I3).
         lab.sent.truncate(sent);
         take_over(&mut lab, &mirrored);
         lab.hold = false;
         lab.settle(&mut client, request);
         assert!(client.is_up(), "after {last}: {:?} {:?}", client.ended(), lab.drops);
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
     }
 }
 
 pub fn take_over(lab: &mut Lab, mirrored: &[crypto::Secret]) {
     lab.take_over();
-    for left in mirrored {
-        lab.engine(|engine, ctx| engine.import(left, 0, ctx)).expect("what one engine writes another reads");
+    for state in mirrored {
+        lab.engine(|engine, ctx| engine.import(state, 0, ctx)).expect("exported state can be imported");
     }
 }
 
-/// Each request meets another owner, who has only what was mirrored. Gives the fragments of the longest one.
-pub fn settle_by_many(lab: &mut Lab, client: &mut Client, mut request: Vec<Datagram>) -> usize {
+/// Sends each request to a new owner that has only the standby's state. Returns the fragment count of the longest
+/// request.
+pub fn settle_with_takeovers(lab: &mut Lab, client: &mut Client, mut request: Vec<Datagram>) -> usize {
     let (mut mirrored, mut most) = (Vec::new(), 0);
     while !request.is_empty() {
         most = most.max(request.len());
         let reply = send(lab, &request);
-        mirrored.extend(lab.engine(|engine, ctx| engine.take_fresh(ctx)));
+        mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
         take_over(lab, &mirrored);
-        request = lab.answer(client, &reply);
+        request = lab.client_handle(client, &reply);
     }
     most
 }
 
-/// A request of IKE_AUTH under the client's keys, as it would never send it; what the gateway says.
+/// Sends a crafted IKE_AUTH request under the client's keys, and returns the response.
 fn forge(lab: &mut Lab, client: &Client, message_id: usize, payloads: Payloads) -> Payloads {
-    liar::ask(lab, client, ExchangeType::IKE_AUTH, MessageId(message_id as u32), payloads)
+    liar::request(lab, client, ExchangeType::IKE_AUTH, MessageId(message_id as u32), payloads)
 }
 
-/// Whoever leaves a step out, or answers what was not asked, has lost this attempt; the right password helps no more.
+/// A skipped step or an unexpected message ends the attempt, even if the right password follows.
 //= test IK-50
 #[test]
-fn no_step_can_be_left_out() {
+fn skipped_or_unexpected_step_fails_attempt() {
     let corp = Corp::new(Key::P256);
     let eap = |identifier, method, content: &[u8]| {
         Payloads::default().with(Eap::new(EapCode::RESPONSE, identifier, method, content))
     };
     let [success, failure] = [Response::Success, Response::Failure].map(|response| response.emit());
     let auth = || Payloads::default().with(wire::Auth { method: AuthMethod::SHARED_KEY, data: vec![0; 32] });
-    for (what, message_id, said) in [
+    for (what, message_id, payloads) in [
         ("nothing", 2, Payloads::default()),
         ("AUTH before EAP", 2, auth()),
         ("success before a challenge", 2, eap(1, EapType::MSCHAPV2, &success)),
         ("another identifier", 2, eap(2, EapType::IDENTITY, ANNA.as_bytes())),
         ("Nak", 2, eap(1, EapType::NAK, &[13])),
-        ("AUTH for an answer", 3, auth()),
-        ("success for an answer", 3, eap(2, EapType::MSCHAPV2, &success)),
-        ("an answer cut short", 3, eap(2, EapType::MSCHAPV2, &[2, 2, 0, 9, 49, 0])),
-        ("Nak of what it could do", 3, eap(2, EapType::NAK, &[13])),
-        ("our proof is not believed", 4, eap(3, EapType::MSCHAPV2, &failure)),
+        ("AUTH instead of the challenge response", 3, auth()),
+        ("success instead of the challenge response", 3, eap(2, EapType::MSCHAPV2, &success)),
+        ("a truncated challenge response", 3, eap(2, EapType::MSCHAPV2, &[2, 2, 0, 9, 49, 0])),
+        ("Nak of the challenge", 3, eap(2, EapType::NAK, &[13])),
+        ("the authenticator response is rejected", 4, eap(3, EapType::MSCHAPV2, &failure)),
         ("AUTH too early", 4, auth()),
         ("AUTH with another key", 5, auth()),
         ("no AUTH", 5, Payloads::default()),
@@ -257,9 +264,9 @@ fn no_step_can_be_left_out() {
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         for _ in 0..message_id {
             let reply = send(&mut lab, &request);
-            request = lab.answer(&mut client, &reply);
+            request = lab.client_handle(&mut client, &reply);
         }
-        let told = forge(&mut lab, &client, message_id, said);
+        let told = forge(&mut lab, &client, message_id, payloads);
         assert!(told.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {told:?}");
         let in_eap = message_id < 5;
         assert_eq!(told.eap().is_some_and(|eap| eap.code == EapCode::FAILURE), in_eap, "{what}: {told:?}");
@@ -268,33 +275,33 @@ fn no_step_can_be_left_out() {
     }
 }
 
-/// The judgement stands, whatever the peer makes of it.
+/// The failure stands even if the peer acknowledges it with Success.
 #[test]
-fn a_wrong_password_is_not_talked_away() {
+fn success_after_wrong_password_is_rejected() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(policy(&corp));
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, "battery staple");
     for _ in 0..4 {
         let reply = send(&mut lab, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
     let success = Eap::new(EapCode::RESPONSE, 3, EapType::MSCHAPV2, &Response::Success.emit());
-    let told = forge(&mut lab, &client, 4, Payloads::default().with(success));
-    assert_eq!(told.eap().map(|eap| eap.code), Some(EapCode::FAILURE));
+    let response = forge(&mut lab, &client, 4, Payloads::default().with(success));
+    assert_eq!(response.eap().map(|eap| eap.code), Some(EapCode::FAILURE));
     assert!(lab.records.is_empty());
 }
 
-/// A configuration that comes in between is the one that counts.
+/// A configuration change during EAP applies to the attempt.
 #[test]
-fn a_connection_that_goes_meanwhile() {
+fn removing_connection_during_eap_fails_attempt() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(policy(&corp));
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     for _ in 0..3 {
         let reply = send(&mut lab, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
     lab.gateway.connections.clear();
     lab.settle(&mut client, request);
-    assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
 }

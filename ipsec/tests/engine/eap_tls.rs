@@ -1,13 +1,12 @@
-//! A certificate within EAP-TLS: who gets in, what those learn who do not, and an owner that dies between any two messages of
-//! the handshake.
+//! EAP-TLS: admission, information disclosed on refusal, and owner failure between any two handshake messages.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crypto::certificate::{Authorities, Certificate, Credential, RevocationList, Revocations};
+use crypto::certificate::{Certificate, Credential, RevocationList, Revocations, TrustStore};
 use crypto::mschapv2::PasswordHash;
 use crypto::tls::Version;
-use ipsec::client::{Certificates, Client, Config, End, Order};
+use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{Event, ExchangeResult};
 use ipsec::limits::{EAP_ROUNDS_MAX, EAP_TLS_LEN_MAX, EAP_TLS_PER_SEGMENT, HALF_OPEN_BEFORE_COOKIE};
@@ -16,7 +15,7 @@ use ipsec::types::MessageId;
 use ipsec::wire::eap_tls::Fragment;
 use ipsec::wire::{Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
 
-use crate::authority::{Authority, Issued, Key};
+use crate::ca::{Ca, Issued, Key};
 use crate::certificates::{Corp, credential, start, trusting};
 use crate::eap::{ANNA, PASSWORD, send, take_over};
 use crate::lab::{Lab, client_config};
@@ -28,23 +27,23 @@ pub fn policy(corp: &Corp) -> Gateway {
     corp.policy(|connection| connection.remote_auth = Auth::Tls(trusting(&corp.root)))
 }
 
-/// EAP proves both sides to who wants it so.
-fn alone(corp: &Corp) -> Gateway {
+/// Returns a policy that allows EAP-only authentication.
+fn eap_only_policy(corp: &Corp) -> Gateway {
     let mut gateway = policy(corp);
     let own = gateway.connections[0].credential().cloned().unwrap();
     gateway.connections[0].local_auth = Auth::Tls(own);
     gateway
 }
 
-/// A client that tells its address in IDi, as Windows does, and its first request.
+/// Starts a client that sends its address in IDi, as Windows does. Returns it with its first request.
 fn log_in(
     lab: &mut Lab,
     certificates: Certificates,
-    (name, version, alone): (&str, Version, bool),
+    (name, version, eap_only): (&str, Version, bool),
 ) -> (Client, Vec<Datagram>) {
     let config = Config { local_id: Identity::parse(crate::lab::CLIENT), ..client_config("anna") };
     let (mut client, first) = start(lab, config, certificates);
-    client.log_in_by_tls(name, version, alone);
+    client.log_in_with_tls(name, version, eap_only);
     (client, first)
 }
 
@@ -52,7 +51,7 @@ fn log_in(
 //= test IK-48
 //= test TL-2
 #[test]
-fn a_certificate_lets_in_and_nothing_is_committed_before() {
+fn tls_login_commits_only_after_last_request() {
     for (ours, annas) in [(Key::Rsa, Key::P256), (Key::P256, Key::Rsa), (Key::Ed25519, Key::P384)] {
         for version in VERSIONS {
             let corp = Corp::new(ours);
@@ -61,33 +60,33 @@ fn a_certificate_lets_in_and_nothing_is_committed_before() {
             while !request.is_empty() {
                 assert!(lab.records.is_empty() && !client.is_up());
                 let reply = send(&mut lab, &request);
-                request = lab.answer(&mut client, &reply);
+                request = lab.client_handle(&mut client, &reply);
             }
             assert!(client.is_up(), "{version:?}: {:?} {:?}", client.ended(), lab.events);
-            lab.assert_in_step(&client);
+            lab.assert_in_sync(&client);
             assert_eq!(lab.only().peer_id, Identity::parse(ANNA));
-            let asked = lab.ask(&mut client, Order::RekeyIke);
+            let asked = lab.client_command(&mut client, ClientCommand::RekeyIke);
             lab.settle(&mut client, asked);
-            lab.assert_in_step(&client);
+            lab.assert_in_sync(&client);
         }
     }
 }
 
-/// A TLS handshake moves with its half-open SA: whatever step is the last of an owner, the client notices nothing.
+/// The TLS handshake moves with its half-open SA, so the client notices no takeover at any step.
 #[test]
-fn the_owner_dies_at_any_step() {
-    // Its certificate takes two pieces.
+fn handshake_survives_takeover_at_every_step() {
+    // An RSA certificate takes two EAP-TLS fragments.
     let corp = Corp::new(Key::Rsa);
     for version in VERSIONS {
-        for (last, heard) in (1..).flat_map(|last| [(last, true), (last, false)]) {
+        for (last, delivered) in (1..).flat_map(|last| [(last, true), (last, false)]) {
             let mut lab = Lab::with(policy(&corp));
             let (mut client, mut request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, version, false));
             let mut mirrored = Vec::new();
             for step in 1..=last {
                 let reply = send(&mut lab, &request);
-                mirrored.extend(lab.engine(|engine, ctx| engine.take_fresh(ctx)));
-                if step < last || heard {
-                    request = lab.answer(&mut client, &reply);
+                mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+                if step < last || delivered {
+                    request = lab.client_handle(&mut client, &reply);
                     continue;
                 }
                 take_over(&mut lab, &mirrored);
@@ -100,20 +99,21 @@ fn the_owner_dies_at_any_step() {
             take_over(&mut lab, &mirrored);
             lab.settle(&mut client, request);
             assert!(client.is_up(), "{version:?} after {last}: {:?} {:?}", client.ended(), lab.events);
-            lab.assert_in_step(&client);
-            let begun = Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Done };
+            lab.assert_in_sync(&client);
+            let init_done =
+                Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Done };
             assert_eq!(
-                lab.events.iter().filter(|event| **event == begun).count(),
+                lab.events.iter().filter(|event| **event == init_done).count(),
                 1,
-                "the client began once"
+                "only one IKE_SA_INIT"
             );
         }
     }
 }
 
-/// A planned move tells everything at once, and may come between any two messages.
+/// A planned move exports all state at once, and may occur between any two messages.
 #[test]
-fn every_message_meets_another_owner() {
+fn handshake_survives_move_after_every_message() {
     let corp = Corp::new(Key::Rsa);
     for version in VERSIONS {
         let mut lab = Lab::with(policy(&corp));
@@ -121,16 +121,16 @@ fn every_message_meets_another_owner() {
         while !request.is_empty() {
             let reply = send(&mut lab, &request);
             lab.take_over_with(|engine, ctx| Some(engine.export(ctx)));
-            request = lab.answer(&mut client, &reply);
+            request = lab.client_handle(&mut client, &reply);
         }
         assert!(client.is_up(), "{version:?}: {:?} {:?}", client.ended(), lab.events);
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
     }
 }
 
-/// The last answer was lost, and the standby has not heard of it: the next owner gives one of its own, which fits.
+/// The last response was lost and never reached the standby. The next owner builds its own valid response.
 #[test]
-fn a_step_that_the_standby_has_not_heard_of() {
+fn handshake_survives_step_unknown_to_standby() {
     let corp = Corp::new(Key::P256);
     for version in VERSIONS {
         for last in 2.. {
@@ -139,8 +139,8 @@ fn a_step_that_the_standby_has_not_heard_of() {
             let mut mirrored = Vec::new();
             for _ in 1..last {
                 let reply = send(&mut lab, &request);
-                mirrored.extend(lab.engine(|engine, ctx| engine.take_fresh(ctx)));
-                request = lab.answer(&mut client, &reply);
+                mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+                request = lab.client_handle(&mut client, &reply);
             }
             if client.is_up() {
                 break;
@@ -148,7 +148,7 @@ fn a_step_that_the_standby_has_not_heard_of() {
             let sent = lab.sent.len();
             lab.hold = true;
             send(&mut lab, &request);
-            // Replies before the end of IKE_AUTH may differ between owners (DESIGN, I3).
+            // Replies before the end of IKE_AUTH may differ between owners (I3).
             lab.sent.truncate(sent);
             take_over(&mut lab, &mirrored);
             lab.hold = false;
@@ -158,13 +158,13 @@ fn a_step_that_the_standby_has_not_heard_of() {
     }
 }
 
-/// The reasons are the administrator's. The peer sees the same course up to its last flight, and one word then.
+/// Only the administrator sees the reason. The peer gets the same failure after its last flight in every case.
 //= test IK-51
 //= test TL-3
 #[test]
-fn whoever_is_refused_learns_nothing() {
+fn refusal_does_not_reveal_reason() {
     let corp = Corp::new(Key::Ed25519);
-    let stranger = Authority::root("Other");
+    let untrusted = Ca::root("Other");
     let expired = |params: &mut rcgen::CertificateParams| params.not_after = rcgen::date_time_ymd(2023, 1, 1);
     let mail = |params: &mut rcgen::CertificateParams| {
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection];
@@ -172,18 +172,18 @@ fn whoever_is_refused_learns_nothing() {
     let numbered = |params: &mut rcgen::CertificateParams| params.serial_number = Some(7u64.into());
     let (root, anna) = (&corp.root, &[ANNA][..]);
     let other = credential(&root.issue("anna", anna, Key::P256));
-    let lent = |issued: &Issued| Credential {
-        above: Vec::new(),
+    let mismatched = |issued: &Issued| Credential {
+        ca_key_hashes: Vec::new(),
         chain: other.chain.clone(),
         key: crypto::signature::SigningKey::from_pem(issued.key.as_bytes()).unwrap(),
     };
-    let lent = lent(&root.issue("anna", anna, Key::P256));
+    let mismatched = mismatched(&root.issue("anna", anna, Key::P256));
     let with = |issued: &Issued| corp.client(issued);
-    let mut told = Vec::new();
+    let mut observed = Vec::new();
     for (what, certificates, name, reason) in [
         (
-            "of a stranger",
-            with(&stranger.issue("anna", anna, Key::P256)),
+            "untrusted CA",
+            with(&untrusted.issue("anna", anna, Key::P256)),
             ANNA,
             "a certificate of an authority that is not trusted",
         ),
@@ -194,27 +194,27 @@ fn whoever_is_refused_learns_nothing() {
             "a certificate that has expired, or is not valid yet",
         ),
         (
-            "for mail",
+            "email usage only",
             with(&root.issue_with("anna", anna, Key::P256, mail)),
             ANNA,
             "a certificate for another purpose",
         ),
         ("revoked", with(&root.issue_with("anna", anna, Key::P256, numbered)), ANNA, "a revoked certificate"),
         (
-            "of somebody else",
+            "another identity",
             with(&root.issue("bob", &["bob@example.org"], Key::P256)),
             ANNA,
-            "a certificate that does not name this identity",
+            "the certificate does not match the identity",
         ),
         (
-            "whom no connection lets in",
+            "no matching connection",
             with(&root.issue("eva", &["eva@elsewhere.org"], Key::P256)),
             "eva@elsewhere.org",
             "no connection for this user",
         ),
         (
-            "without its key",
-            Certificates { own: Some(Arc::new(lent)), ..corp.anna(Key::P256) },
+            "wrong private key",
+            Certificates { own: Some(Arc::new(mismatched)), ..corp.anna(Key::P256) },
             ANNA,
             "a wrong signature in TLS",
         ),
@@ -222,37 +222,37 @@ fn whoever_is_refused_learns_nothing() {
     ] {
         for version in VERSIONS {
             let mut lab = Lab::with(policy(&corp));
-            lab.gateway.connections[0].remote_auth = Auth::Tls(Arc::new(with_list(root)));
+            lab.gateway.connections[0].remote_auth = Auth::Tls(Arc::new(trust_store_with_crl(root)));
             let (mut client, first) = log_in(&mut lab, certificates.clone(), (name, version, false));
             lab.settle(&mut client, first);
-            assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)), "{what}");
+            assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{what}");
             assert!(lab.records.is_empty(), "{what}");
             let refused = lab.events.iter().filter_map(|event| match event {
                 Event::Refused { reason, .. } => Some(*reason),
                 _ => None,
             });
             assert_eq!(refused.collect::<Vec<_>>(), [reason], "{what} {version:?}");
-            told.push(lab.sent.last().unwrap().octets.len());
+            observed.push(lab.sent.last().unwrap().octets.len());
         }
     }
-    assert!(told.iter().all(|length| *length == told[0]), "{told:?}");
+    assert!(observed.iter().all(|length| *length == observed[0]), "{observed:?}");
 }
 
-/// The root, and its list of what it has revoked: number 7.
-fn with_list(root: &Authority) -> Authorities {
+/// Returns a trust store with the root and a CRL that revokes serial number 7.
+fn trust_store_with_crl(root: &Ca) -> TrustStore {
     let own = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
     let list = root.revoke(&[7], (1_700_000_000, 1_800_000_000));
     let revocations = Revocations::default();
-    revocations.put(Arc::new(RevocationList::all_of(&list, &own).unwrap().remove(0)));
-    let mut authorities = Authorities::with(revocations);
+    revocations.put(Arc::new(RevocationList::parse_all(&list, &own).unwrap().remove(0)));
+    let mut authorities = TrustStore::with_revocations(revocations);
     authorities.add(root.certificate.as_bytes()).unwrap();
     authorities
 }
 
-/// A name may come in EAP or in IDi, and in the ways in which clients write it.
+/// The identity may come from EAP or IDi, in any form that clients use.
 //= test TL-3
 #[test]
-fn every_name_that_the_certificate_vouches_for() {
+fn every_certified_name_is_accepted() {
     let corp = Corp::new(Key::P256);
     let principal = |params: &mut rcgen::CertificateParams| {
         let kind = vec![1, 3, 6, 1, 4, 1, 311, 20, 2, 3];
@@ -267,7 +267,7 @@ fn every_name_that_the_certificate_vouches_for() {
         ("anna@corp.example.org", None, Identity::parse("anna@corp.example.org")),
         ("host/laptop.example.org", None, Identity::parse("laptop.example.org")),
         ("whatever", Some(subject.clone()), subject),
-        // Whoever leaves it out is who the certificate says.
+        // An anonymous peer gets its identity from the certificate.
         ("@example.org", None, Identity::parse("anna@corp.example.org")),
         ("", None, Identity::parse("anna@corp.example.org")),
     ] {
@@ -276,63 +276,68 @@ fn every_name_that_the_certificate_vouches_for() {
         let local_id = id_i.unwrap_or(Identity { kind: IdKind::Ipv4, data: vec![198, 51, 100, 7] });
         let config = Config { local_id, ..client_config("anna") };
         let (mut client, first) = start(&mut lab, config, certificates.clone());
-        client.log_in_by_tls(name, Version::Tls13, false);
+        client.log_in_with_tls(name, Version::Tls13, false);
         lab.settle(&mut client, first);
         assert!(client.is_up(), "{name}: {:?}", lab.events);
         assert_eq!(lab.only().peer_id, peer, "{name}");
     }
 }
 
-/// Without CERT and AUTH in the first answer, where both sides want it so; else the gateway proves itself as always.
+/// The first response omits CERT and AUTH only if both sides allow EAP-only authentication.
 //= test EX-15
 //= test TL-5
 #[test]
-fn eap_alone_proves_both() {
+fn eap_only_requires_both_sides() {
     let corp = Corp::new(Key::P256);
-    let mut beside = alone(&corp);
+    let mut beside = eap_only_policy(&corp);
     let mut passwords = beside.connections[0].clone();
     (passwords.name, passwords.remote_auth) = ("passwords".into(), Auth::Eap);
     beside.connections.push(passwords);
-    for (what, gateway, client_alone, expected) in [
-        ("both want it", alone(&corp), true, false),
-        ("the client does not", alone(&corp), false, true),
+    for (what, gateway, client_eap_only, expected) in [
+        ("both allow EAP-only", eap_only_policy(&corp), true, false),
+        ("the client does not", eap_only_policy(&corp), false, true),
         ("the gateway does not", policy(&corp), true, true),
-        ("the user may be one with a password", beside, true, true),
+        ("another connection uses passwords", beside, true, true),
     ] {
         for version in VERSIONS {
             let mut lab = Lab::with(gateway.clone());
-            let (mut client, first) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, version, client_alone));
+            let (mut client, first) =
+                log_in(&mut lab, corp.anna(Key::P256), (ANNA, version, client_eap_only));
             let reply = send(&mut lab, &first);
-            let request = lab.answer(&mut client, &reply);
+            let request = lab.client_handle(&mut client, &reply);
             let reply = send(&mut lab, &request);
-            let told = liar::open(&client, &reply[0]);
-            assert_eq!((told.auth().is_some(), told.certs().count() > 0), (expected, expected), "{what}");
-            let request = lab.answer(&mut client, &reply);
+            let observed = liar::open(&client, &reply[0]);
+            assert_eq!(
+                (observed.auth().is_some(), observed.certs().count() > 0),
+                (expected, expected),
+                "{what}"
+            );
+            let request = lab.client_handle(&mut client, &reply);
             lab.settle(&mut client, request);
             assert!(client.is_up(), "{what}: {:?} {:?}", client.ended(), lab.events);
-            lab.assert_in_step(&client);
+            lab.assert_in_sync(&client);
         }
     }
 }
 
-/// Where nothing else proves the gateway, its certificate in TLS has to.
+/// With EAP-only authentication, the client must verify the gateway's TLS certificate.
 //= test TL-5
 #[test]
-fn a_client_turns_a_strange_gateway_down() {
-    let (corp, stranger) = (Corp::new(Key::P256), Corp::new(Key::P256));
-    let mut gateway = alone(&stranger);
+fn client_rejects_untrusted_gateway() {
+    let (corp, untrusted) = (Corp::new(Key::P256), Corp::new(Key::P256));
+    let mut gateway = eap_only_policy(&untrusted);
     gateway.connections[0].remote_auth = Auth::Tls(trusting(&corp.root));
     let mut lab = Lab::with(gateway);
     let (mut client, first) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, Version::Tls13, true));
     lab.settle(&mut client, first);
-    assert!(matches!(client.ended(), Some(End::BadAnswer(_))), "{:?}", client.ended());
+    assert!(matches!(client.ended(), Some(EndReason::BadResponse(_))), "{:?}", client.ended());
     assert!(lab.records.is_empty());
 }
 
-/// A user without a certificate says so, and may have a password.
+/// A user without a certificate sends a Nak, and may then use a password.
 //= test IK-50
 #[test]
-fn another_method_for_who_has_no_certificate() {
+fn nak_falls_back_to_password() {
     let corp = Corp::new(Key::P256);
     for with_passwords in [true, false] {
         let mut gateway = policy(&corp);
@@ -345,95 +350,102 @@ fn another_method_for_who_has_no_certificate() {
         }
         let mut lab = Lab::with(gateway);
         let (mut client, request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, Version::Tls12, false));
-        to_the_start(&mut lab, &mut client, request);
+        run_until_tls_start(&mut lab, &mut client, request);
         let nak = Eap::new(EapCode::RESPONSE, 2, EapType::NAK, &[EapType::MSCHAPV2.0]);
-        let told =
-            liar::ask(&mut lab, &client, ExchangeType::IKE_AUTH, MessageId(3), Payloads::default().with(nak));
-        let asked = told.eap().and_then(Eap::method).map(|(method, _)| method);
-        assert_eq!(asked, with_passwords.then_some(EapType::MSCHAPV2), "{told:?}");
-        assert_eq!(told.has_notify(NotifyType::AUTHENTICATION_FAILED), !with_passwords);
+        let observed = liar::request(
+            &mut lab,
+            &client,
+            ExchangeType::IKE_AUTH,
+            MessageId(3),
+            Payloads::default().with(nak),
+        );
+        let asked = observed.eap().and_then(Eap::method).map(|(method, _)| method);
+        assert_eq!(asked, with_passwords.then_some(EapType::MSCHAPV2), "{observed:?}");
+        assert_eq!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), !with_passwords);
     }
 }
 
-/// IKE_SA_INIT, with a cookie where many wait, the first IKE_AUTH and the name: TLS would be next.
-fn to_the_start(lab: &mut Lab, client: &mut Client, mut request: Vec<Datagram>) {
+/// Runs IKE_SA_INIT (with a cookie under load), the first IKE_AUTH and the identity exchange, up to EAP-TLS Start.
+fn run_until_tls_start(lab: &mut Lab, client: &mut Client, mut request: Vec<Datagram>) {
     let waiting = lab.endpoint.as_ref().unwrap().half_open();
     for _ in 0..3 + usize::from(waiting >= HALF_OPEN_BEFORE_COOKIE) {
         let reply = send(lab, &request);
-        request = lab.answer(client, &reply);
+        request = lab.client_handle(client, &reply);
     }
 }
 
-fn say(lab: &mut Lab, client: &Client, message_id: u32, piece: &Fragment) -> Payloads {
-    let said = Eap::new(EapCode::RESPONSE, (message_id - 1) as u8, EapType::TLS, &piece.emit());
-    let payloads = Payloads::default().with(said);
-    liar::ask(lab, client, ExchangeType::IKE_AUTH, MessageId(message_id), payloads)
+fn send_fragment(lab: &mut Lab, client: &Client, message_id: u32, fragment: &Fragment) -> Payloads {
+    let message = Eap::new(EapCode::RESPONSE, (message_id - 1) as u8, EapType::TLS, &fragment.emit());
+    let payloads = Payloads::default().with(message);
+    liar::request(lab, client, ExchangeType::IKE_AUTH, MessageId(message_id), payloads)
 }
 
 //= test TL-1
 //= test TL-4
 #[test]
-fn whatever_is_no_tls_ends_the_attempt() {
+fn invalid_tls_ends_attempt() {
     let corp = Corp::new(Key::P256);
-    let piece = |data: &[u8], more| Fragment { data: data.to_vec(), more, ..Fragment::default() };
-    for (what, piece, reason) in [
-        ("nothing", piece(&[], false), "EAP-TLS without TLS"),
-        ("a start", Fragment { start: true, ..Fragment::default() }, "garbled EAP-TLS"),
-        ("noise", piece(&[0x5a; 300], false), "garbled TLS"),
+    let fragment = |data: &[u8], more| Fragment { data: data.to_vec(), more, ..Fragment::default() };
+    for (what, fragment, reason) in [
+        ("nothing", fragment(&[], false), "empty EAP-TLS message"),
+        ("a start", Fragment { start: true, ..Fragment::default() }, "malformed EAP-TLS message"),
+        ("noise", fragment(&[0x5a; 300], false), "garbled TLS"),
         (
             "an alert",
-            piece(&[21, 3, 3, 0, 2, 2, 48], false),
+            fragment(&[21, 3, 3, 0, 2, 2, 48], false),
             "the peer does not believe our certificate in TLS",
         ),
         (
-            "a long announcement",
-            Fragment { length: Some(u32::MAX), ..piece(&[22], true) },
-            "more TLS than certificates need",
+            "an excessive length",
+            Fragment { length: Some(u32::MAX), ..fragment(&[22], true) },
+            "EAP-TLS handshake is too large",
         ),
     ] {
         let mut lab = Lab::with(policy(&corp));
         let (mut client, request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, Version::Tls12, false));
-        to_the_start(&mut lab, &mut client, request);
-        let told = say(&mut lab, &client, 3, &piece);
-        assert!(told.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {told:?}");
-        assert_eq!(told.eap().map(|eap| eap.code), Some(EapCode::FAILURE), "{what}");
-        let told = |event: &Event| matches!(event, Event::Refused { reason: told, .. } if *told == reason);
-        assert!(lab.events.iter().any(told), "{what}: {:?}", lab.events);
+        run_until_tls_start(&mut lab, &mut client, request);
+        let observed = send_fragment(&mut lab, &client, 3, &fragment);
+        assert!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {observed:?}");
+        assert_eq!(observed.eap().map(|eap| eap.code), Some(EapCode::FAILURE), "{what}");
+        let observed =
+            |event: &Event| matches!(event, Event::Refused { reason: observed, .. } if *observed == reason);
+        assert!(lab.events.iter().any(observed), "{what}: {:?}", lab.events);
     }
 }
 
-/// Pieces without end, by one peer and by many: memory has an end, and who is honest gets in all the same.
+/// Endless fragments from one peer and from many: memory stays bounded, and a legitimate client still connects.
 //= test TL-4
 #[test]
-fn endless_pieces_are_bounded() {
+fn endless_fragments_are_bounded() {
     const PIECE_LEN: usize = 1_200;
     const PEERS: usize = 90;
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(policy(&corp));
     let anna = corp.anna(Key::P256);
-    let piece = Fragment { more: true, data: vec![22; PIECE_LEN], ..Fragment::default() };
-    let pieces = EAP_TLS_LEN_MAX / PIECE_LEN;
+    let fragment = Fragment { more: true, data: vec![22; PIECE_LEN], ..Fragment::default() };
+    let fragments = EAP_TLS_LEN_MAX / PIECE_LEN;
     for peer in 0..PEERS {
         lab.outside = Some(Ipv4Addr::new(203, 0, 113, peer as u8).into());
         let (mut client, request) = log_in(&mut lab, anna.clone(), (ANNA, Version::Tls12, false));
-        to_the_start(&mut lab, &mut client, request);
-        for at in 0..pieces + usize::from(peer == 0) {
-            let told = say(&mut lab, &client, 3 + at as u32, &piece);
-            assert_eq!(told.has_notify(NotifyType::AUTHENTICATION_FAILED), at == pieces, "piece {at}");
+        run_until_tls_start(&mut lab, &mut client, request);
+        for at in 0..fragments + usize::from(peer == 0) {
+            let observed = send_fragment(&mut lab, &client, 3 + at as u32, &fragment);
+            assert_eq!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), at == fragments, "piece {at}");
         }
         lab.now += 1;
     }
     let waiting = lab.endpoint.as_ref().unwrap().half_open();
     assert!(
-        waiting * pieces * PIECE_LEN <= EAP_TLS_PER_SEGMENT + 2 * EAP_TLS_LEN_MAX,
+        waiting * fragments * PIECE_LEN <= EAP_TLS_PER_SEGMENT + 2 * EAP_TLS_LEN_MAX,
         "{waiting} of {PEERS}"
     );
-    // Small ones do not last longer.
+    // Small fragments hit the limit on rounds instead.
     let (mut client, request) = log_in(&mut lab, anna.clone(), (ANNA, Version::Tls12, false));
-    to_the_start(&mut lab, &mut client, request);
-    let small = Fragment { data: vec![22], ..piece };
-    let refused =
-        |id: &u32| say(&mut lab, &client, *id, &small).has_notify(NotifyType::AUTHENTICATION_FAILED);
+    run_until_tls_start(&mut lab, &mut client, request);
+    let small = Fragment { data: vec![22], ..fragment };
+    let refused = |id: &u32| {
+        send_fragment(&mut lab, &client, *id, &small).has_notify(NotifyType::AUTHENTICATION_FAILED)
+    };
     assert_eq!((3..).find(refused), Some(EAP_ROUNDS_MAX + 1));
 
     let (mut client, first) = log_in(&mut lab, anna, (ANNA, Version::Tls13, false));

@@ -1,7 +1,7 @@
-//! EAP-TLS with a client that is not ours: `eapol_test` of wpa_supplicant (Debian's package eapoltest), with OpenSSL in it.
+//! EAP-TLS interoperability with wpa_supplicant's `eapol_test` (Debian package eapoltest), which uses OpenSSL.
 //!
-//! It speaks EAP to RADIUS servers. So this is one, which has nothing to say: what it hears goes into an IKE_AUTH, and what the
-//! gateway answers goes back. The key that the program prints at the end must be the one that AUTH wants.
+//! The program speaks EAP over RADIUS, so the test acts as a RADIUS server that relays EAP to and from IKE_AUTH. The
+//! key that the program prints at the end must produce a valid AUTH payload.
 
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ use ipsec::policy::Identity;
 use ipsec::types::MessageId;
 use ipsec::wire::{Auth, AuthMethod, Eap, EapCode, ExchangeType, Id, Message, Payloads};
 
-use crate::authority::Key;
+use crate::ca::Key;
 use crate::certificates::{Corp, start};
 use crate::eap::{ANNA, send};
 use crate::eap_tls::policy;
@@ -26,7 +26,7 @@ const SECRET: &str = "between friends";
 
 //= test TL-2
 #[test]
-fn another_client_makes_the_same_key() {
+fn eapol_test_derives_same_key() {
     if Command::new(PROGRAM).arg("-v").output().is_err() {
         eprintln!("skipped: {PROGRAM} is not installed");
         return;
@@ -35,14 +35,14 @@ fn another_client_makes_the_same_key() {
         [(Version::Tls12, Key::Rsa), (Version::Tls13, Key::Rsa), (Version::Tls13, Key::P256)]
     {
         let corp = Corp::new(ours);
-        let says = run(&corp, version);
+        let output = run(&corp, version);
         let spoken = if version == Version::Tls12 { "TLSv1.2" } else { "TLSv1.3" };
-        assert!(says.contains(&format!("SSL: Using TLS version {spoken}")), "{version:?}:\n{says}");
-        assert_eq!(says.lines().last(), Some("SUCCESS"), "{version:?}:\n{says}");
+        assert!(output.contains(&format!("SSL: Using TLS version {spoken}")), "{version:?}:\n{output}");
+        assert_eq!(output.lines().last(), Some("SUCCESS"), "{version:?}:\n{output}");
     }
 }
 
-/// One login, and what the program says of it.
+/// Runs one login and returns the program's output.
 fn run(corp: &Corp, version: Version) -> String {
     let folder = std::env::temp_dir().join(format!("pontoon-eapol-{}-{version:?}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
@@ -77,55 +77,56 @@ fn run(corp: &Corp, version: Version) -> String {
     let mut lab = Lab::with(policy(corp));
     let config = ipsec::client::Config { local_id: Identity::parse(CLIENT), ..client_config("anna") };
     let (mut client, first) = start(&mut lab, config, corp.anna(Key::P256));
-    client.log_in_by_tls(ANNA, version, false);
+    client.log_in_with_tls(ANNA, version, false);
     let request = first[0].octets.clone();
     let answer = send(&mut lab, &first);
     let nonce_r = Message::parse(&answer[0].octets).unwrap().payloads.nonce().unwrap().0.clone();
-    let auth = lab.answer(&mut client, &answer);
+    let auth = lab.client_handle(&mut client, &answer);
     let proof = send(&mut lab, &auth);
-    assert!(liar::open(&client, &proof[0]).auth().is_some(), "the gateway proves itself first");
+    assert!(liar::open(&client, &proof[0]).auth().is_some(), "the gateway authenticates first");
 
     let mut message_id = 2;
     loop {
         let mut octets = [0; 4_096];
         let Ok((len, from)) = socket.recv_from(&mut octets) else { break };
-        let asked = &octets[..len];
-        let mut said = Eap::parse(&value(asked, EAP_MESSAGE)).unwrap();
-        // It has asked itself who it is.
-        said.identifier = (message_id - 1) as u8;
-        let payloads = Payloads::default().with(said);
-        let told = liar::ask(&mut lab, &client, ExchangeType::IKE_AUTH, MessageId(message_id), payloads);
+        let radius_request = &octets[..len];
+        let mut message = Eap::parse(&value(radius_request, EAP_MESSAGE)).unwrap();
+        // The program generated the identity request itself, so its identifier differs.
+        message.identifier = (message_id - 1) as u8;
+        let payloads = Payloads::default().with(message);
+        let response =
+            liar::request(&mut lab, &client, ExchangeType::IKE_AUTH, MessageId(message_id), payloads);
         message_id += 1;
-        let told = told.eap().unwrap();
-        let code = match told.code {
+        let response = response.eap().unwrap();
+        let code = match response.code {
             EapCode::REQUEST => CHALLENGE,
             EapCode::SUCCESS => ACCEPT,
             _ => REJECT,
         };
         let mut octets = Vec::new();
-        told.emit(&mut octets);
+        response.emit(&mut octets);
         let secret = Secret::from_slice(SECRET.as_bytes());
-        socket.send_to(&reply(asked, code, &[(EAP_MESSAGE, octets)], &secret), from).unwrap();
+        socket.send_to(&reply(radius_request, code, &[(EAP_MESSAGE, octets)], &secret), from).unwrap();
         if code != CHALLENGE {
             break;
         }
     }
-    let says = String::from_utf8_lossy(&reader.join().unwrap().stdout).into_owned();
+    let output = String::from_utf8_lossy(&reader.join().unwrap().stdout).into_owned();
     std::fs::remove_dir_all(&folder).unwrap();
-    let Some(key) = derived(&says) else { panic!("{version:?}: no key:\n{says}") };
+    let Some(key) = derived_key(&output) else { panic!("{version:?}: no key:\n{output}") };
     let (_, _, suite, keys) = client.ike_keys().last().unwrap();
     let id_i = Id::new(&Identity::parse(CLIENT)).body();
     let proof = auth_psk(suite.prf, &key, &request, &nonce_r, &keys.pi, &id_i, &IntAuth::default());
     let proof = Auth { method: AuthMethod::SHARED_KEY, data: proof.as_bytes().to_vec() };
     let proof = Payloads::default().with(proof);
-    liar::ask(&mut lab, &client, ExchangeType::IKE_AUTH, MessageId(message_id), proof);
+    liar::request(&mut lab, &client, ExchangeType::IKE_AUTH, MessageId(message_id), proof);
     assert_eq!(lab.only().peer_id, Identity::parse(ANNA), "{version:?}: {:?}", lab.events);
-    says
+    output
 }
 
-/// What it says of the key: `EAP-TLS: Derived key - hexdump(len=64): 01 02 …`
-fn derived(says: &str) -> Option<Secret> {
-    let line = says.lines().find(|line| line.contains("EAP-TLS: Derived key"))?;
+/// Extracts the key from the line `EAP-TLS: Derived key - hexdump(len=64): 01 02 …`.
+fn derived_key(output: &str) -> Option<Secret> {
+    let line = output.lines().find(|line| line.contains("EAP-TLS: Derived key"))?;
     let octets = line.rsplit(": ").next()?.split(' ').map(|octet| u8::from_str_radix(octet, 16));
     Some(Secret::from(octets.collect::<Result<Vec<u8>, _>>().ok()?))
 }

@@ -1,8 +1,8 @@
-//! A gateway of one segment and a client, joined by hand.
+//! A one-segment gateway and a client, between which the test passes messages.
 //!
-//! The gateway's records live in a map that only `Change::apply` writes, as the replicated state does it. All that
-//! the gateway has sent is kept, for the checks at the end of each script: no IV twice under one key (I1), and one
-//! answer for each request (I3).
+//! The gateway's records are in a map that only `Change::apply` writes, as in the replicated state. All sent datagrams
+//! are kept for the checks at the end of each test: no IV repeats under one key (I1), and each request has one response
+//! (I3).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -16,12 +16,12 @@ use crypto::rng::SeededRng;
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{
-    Context, CookieSecrets, Decision, DropReason, Endpoint, Event, NoAnswer, Order, Question, Ticket,
-    Verdict, View,
+    Action, Context, CookieSecrets, Decision, DropReason, Endpoint, Event, RadiusQuery, RadiusQueryError,
+    SaCommand, Ticket, View,
 };
 use ipsec::policy::*;
-use ipsec::radius::Answer;
-use ipsec::record::{Change, Farewell, Guard, IkeRecord, Phase, Refusal};
+use ipsec::radius::AccessResponse;
+use ipsec::record::{Change, Guard, IkeRecord, Phase, Refusal, Tombstone};
 use ipsec::types::*;
 use ipsec::wire::{ExchangeType, Header};
 
@@ -32,7 +32,7 @@ pub struct Lab {
     pub gateway: Gateway,
     pub endpoint: Option<Endpoint>,
     pub records: BTreeMap<Spi, Arc<IkeRecord>>,
-    pub farewells: BTreeMap<Spi, Arc<Farewell>>,
+    pub tombstones: BTreeMap<Spi, Arc<Tombstone>>,
     pub guard: Guard,
     pub now: u64,
     pub rng: SeededRng,
@@ -40,13 +40,13 @@ pub struct Lab {
     pub drops: Vec<DropReason>,
     /// Decisions that are not committed yet, when `hold` is set.
     pub held: Vec<Decision>,
-    /// Questions to RADIUS servers that nobody has answered.
-    pub asked: Vec<Question>,
+    /// Unanswered RADIUS queries.
+    pub radius_queries: Vec<RadiusQuery>,
     pub hold: bool,
     /// Everything that the gateway has sent.
     pub sent: Vec<Datagram>,
     pub last_inbound: HashMap<ChildSpi, Millis>,
-    /// What the address of clients becomes on the way.
+    /// The address to which a NAT translates the client's address.
     pub outside: Option<IpAddr>,
     /// The SAs that existed at a discontinuity.
     pub stale: Stale,
@@ -58,19 +58,19 @@ pub struct Stale {
     pub children: BTreeSet<ChildSpi>,
 }
 
-struct Shelf<'a> {
+struct LabView<'a> {
     records: &'a BTreeMap<Spi, Arc<IkeRecord>>,
-    farewells: &'a BTreeMap<Spi, Arc<Farewell>>,
+    tombstones: &'a BTreeMap<Spi, Arc<Tombstone>>,
     last_inbound: &'a HashMap<ChildSpi, Millis>,
     stale: &'a Stale,
 }
 
-impl View for Shelf<'_> {
+impl View for LabView<'_> {
     fn record(&self, spi: Spi) -> Option<Arc<IkeRecord>> {
         self.records.get(&spi).cloned()
     }
-    fn farewell(&self, spi: Spi) -> Option<Arc<Farewell>> {
-        self.farewells.get(&spi).cloned()
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>> {
+        self.tombstones.get(&spi).cloned()
     }
     fn records(&self) -> Vec<Arc<IkeRecord>> {
         self.records.values().cloned().collect()
@@ -83,7 +83,7 @@ impl View for Shelf<'_> {
         self.records.values().filter(|record| record.connection == connection).cloned().collect()
     }
     fn ike_spi_taken(&self, spi: Spi) -> bool {
-        self.records.contains_key(&spi) || self.farewells.contains_key(&spi)
+        self.records.contains_key(&spi) || self.tombstones.contains_key(&spi)
     }
     fn child_spi_taken(&self, spi: ChildSpi) -> bool {
         self.records.values().any(|record| record.child(spi).is_some())
@@ -94,15 +94,15 @@ impl View for Shelf<'_> {
     fn is_stale_child(&self, spi: ChildSpi) -> bool {
         self.stale.children.contains(&spi)
     }
-    fn free_address(&self, pool: &Pool, _: &Identity, wish: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
-        let taken: BTreeSet<IpAddr> =
+    fn free_address(&self, pool: &Pool, _: &Identity, requested: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
+        let accepted: BTreeSet<IpAddr> =
             self.records.values().flat_map(|record| record.inner_addresses.clone()).collect();
         let network = pool.addresses.iter().find(|network| network.address.is_ipv4() == v4)?;
         let all = (1..=6u8).map(|host| match network.address {
             IpAddr::V4(ip) => IpAddr::from((u32::from(ip) + u32::from(host)).to_be_bytes()),
             IpAddr::V6(ip) => IpAddr::from((u128::from(ip) + u128::from(host)).to_be_bytes()),
         });
-        wish.into_iter().chain(all).find(|ip| network.contains(*ip) && !taken.contains(ip))
+        requested.into_iter().chain(all).find(|ip| network.contains(*ip) && !accepted.contains(ip))
     }
     fn cookie_secrets(&self) -> CookieSecrets {
         CookieSecrets { current: Some((1, Secret::from(vec![7; 32]))), previous: None }
@@ -210,14 +210,14 @@ impl Lab {
             gateway,
             endpoint: None,
             records: BTreeMap::new(),
-            farewells: BTreeMap::new(),
+            tombstones: BTreeMap::new(),
             guard,
             now: 1_000,
             rng: SeededRng::new(seed),
             events: Vec::new(),
             drops: Vec::new(),
             held: Vec::new(),
-            asked: Vec::new(),
+            radius_queries: Vec::new(),
             hold: false,
             sent: Vec::new(),
             last_inbound: HashMap::new(),
@@ -228,7 +228,7 @@ impl Lab {
         lab
     }
 
-    /// The owner is gone with all its memory; the next one starts from the records, one epoch later.
+    /// Discards the owner's memory, and starts the next owner from the records in the next epoch.
     pub fn take_over(&mut self) {
         self.endpoint = None;
         self.held.clear();
@@ -238,22 +238,22 @@ impl Lab {
         self.endpoint = Some(endpoint);
     }
 
-    /// The same with what the owner has left to the next one besides the records.
-    pub fn take_over_with(&mut self, leave: impl FnOnce(&mut Endpoint, &mut Context<'_>) -> Option<Secret>) {
+    /// Like `take_over`, but also imports the state that `export` takes from the old owner.
+    pub fn take_over_with(&mut self, export: impl FnOnce(&mut Endpoint, &mut Context<'_>) -> Option<Secret>) {
         let mut old = self.endpoint.take().expect("an owner");
-        let left = self.context(|ctx| leave(&mut old, ctx));
+        let state = self.context(|ctx| export(&mut old, ctx));
         self.take_over();
         let mut next = self.endpoint.take().expect("the next owner");
-        if let Some(left) = left {
-            self.context(|ctx| next.import(&left, 0, ctx)).expect("what one engine writes another reads");
+        if let Some(state) = state {
+            self.context(|ctx| next.import(&state, 0, ctx)).expect("exported state can be imported");
         }
         self.endpoint = Some(next);
     }
 
     fn context<T>(&mut self, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
-        let view = Shelf {
+        let view = LabView {
             records: &self.records,
-            farewells: &self.farewells,
+            tombstones: &self.tombstones,
             last_inbound: &self.last_inbound,
             stale: &self.stale,
         };
@@ -273,41 +273,45 @@ impl Lab {
         result
     }
 
-    /// A datagram as the client sent it; what the gateway sends in return.
+    /// Delivers a client's datagram to the gateway, and returns the datagrams that the gateway sends.
     pub fn deliver(&mut self, datagram: &Datagram) -> Vec<Datagram> {
-        let mut arrived = turned(datagram);
+        let mut arrived = reversed(datagram);
         self.outside.into_iter().for_each(|ip| arrived.peer.set_ip(ip));
-        let verdict = self.engine(|endpoint, ctx| endpoint.handle(&arrived, ctx));
-        self.carry_out(verdict)
+        let action = self.engine(|endpoint, ctx| endpoint.handle(&arrived, ctx));
+        self.execute(action)
     }
 
-    fn carry_out(&mut self, verdict: Verdict) -> Vec<Datagram> {
-        match verdict {
-            Verdict::Drop(reason) => {
+    fn execute(&mut self, action: Action) -> Vec<Datagram> {
+        match action {
+            Action::Drop(reason) => {
                 self.drops.push(reason);
                 Vec::new()
             }
-            Verdict::Wait => Vec::new(),
-            Verdict::Ask(question) => {
-                self.asked.push(*question);
+            Action::Wait => Vec::new(),
+            Action::QueryRadius(query) => {
+                self.radius_queries.push(*query);
                 Vec::new()
             }
-            Verdict::Send { datagrams, events } => {
+            Action::Send { datagrams, events } => {
                 self.events.extend(events);
                 self.send(datagrams)
             }
-            Verdict::Commit(decision) if self.hold => {
+            Action::Commit(decision) if self.hold => {
                 self.held.push(decision);
                 Vec::new()
             }
-            Verdict::Commit(decision) => self.commit(decision).expect("nothing else has changed the record"),
+            Action::Commit(decision) => self.commit(decision).expect("nothing else has changed the record"),
         }
     }
 
-    /// What has become of a question; what the gateway sends then.
-    pub fn told(&mut self, ticket: Ticket, told: Result<(SocketAddr, Answer), NoAnswer>) -> Vec<Datagram> {
-        let verdict = self.engine(|endpoint, ctx| endpoint.told(ticket, told, ctx));
-        self.carry_out(verdict)
+    /// Reports the outcome of a RADIUS query, and returns the datagrams that the gateway sends.
+    pub fn radius_response(
+        &mut self,
+        ticket: Ticket,
+        result: Result<(SocketAddr, AccessResponse), RadiusQueryError>,
+    ) -> Vec<Datagram> {
+        let action = self.engine(|endpoint, ctx| endpoint.radius_response(ticket, result, ctx));
+        self.execute(action)
     }
 
     /// Applies a decision and opens its replies.
@@ -327,11 +331,11 @@ impl Lab {
         }
     }
 
-    /// Apply has refused a decision, since what it gives away was taken meanwhile.
-    pub fn taken(&mut self, decision: &Decision) -> Vec<Datagram> {
+    /// Rejects a decision because of an address conflict, and returns the datagrams that the gateway sends.
+    pub fn reject_with_conflict(&mut self, decision: &Decision) -> Vec<Datagram> {
         let spi = decision.change.spi;
-        let verdict = self.engine(|endpoint, ctx| endpoint.taken(spi, ctx));
-        verdict.map(|verdict| self.carry_out(verdict)).unwrap_or_default()
+        let action = self.engine(|endpoint, ctx| endpoint.retry_after_conflict(spi, ctx));
+        action.map(|action| self.execute(action)).unwrap_or_default()
     }
 
     pub fn apply(&mut self, change: &Change) -> Result<(), Refusal> {
@@ -341,7 +345,7 @@ impl Lab {
         let writes = change.apply(&|spi| self.records.get(&spi).cloned())?;
         let touched: Vec<Spi> = writes.keys().copied().collect();
         let ended = writes.iter().filter(|(_, record)| record.is_none());
-        self.farewells.extend(ended.map(|(&spi, _)| (spi, Arc::new(change.farewell(spi)))));
+        self.tombstones.extend(ended.map(|(&spi, _)| (spi, Arc::new(change.tombstone(spi)))));
         for (spi, record) in writes {
             match record {
                 Some(record) => self.records.insert(spi, Arc::new(record)),
@@ -356,32 +360,32 @@ impl Lab {
 
     fn send(&mut self, datagrams: Vec<Datagram>) -> Vec<Datagram> {
         self.sent.extend(datagrams.clone());
-        datagrams.iter().map(turned).collect()
+        datagrams.iter().map(reversed).collect()
     }
 
-    /// Time passes; what the gateway sends by itself.
+    /// Advances the time, and returns the datagrams that the gateway's timers send.
     pub fn sleep(&mut self, millis: u64) -> Vec<Datagram> {
         self.now += millis;
         let mut sent = Vec::new();
-        while let Some(verdict) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
-            sent.extend(self.carry_out(verdict));
+        while let Some(action) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
+            sent.extend(self.execute(action));
         }
         sent
     }
 
-    pub fn order(&mut self, order: Order) -> Vec<Datagram> {
-        assert!(self.engine(|endpoint, ctx| endpoint.order(order, ctx)));
+    pub fn command(&mut self, command: SaCommand) -> Vec<Datagram> {
+        assert!(self.engine(|endpoint, ctx| endpoint.command(command, ctx)));
         self.sleep(0)
     }
 
-    /// Starts a client; its first request.
+    /// Starts a client. Returns it with its first request.
     pub fn client(&mut self, config: client::Config) -> (Client, Vec<Datagram>) {
         let (client, output) = Client::new(config, Millis(self.now), &mut self.rng);
         (client, output.datagrams)
     }
 
-    /// What the client answers to these.
-    pub fn answer(&mut self, client: &mut Client, datagrams: &[Datagram]) -> Vec<Datagram> {
+    /// Delivers datagrams to the client, and returns the datagrams that it sends.
+    pub fn client_handle(&mut self, client: &mut Client, datagrams: &[Datagram]) -> Vec<Datagram> {
         let mut sent = Vec::new();
         for datagram in datagrams {
             if let Ok(output) = client.handle(datagram, Millis(self.now), &mut self.rng) {
@@ -391,7 +395,7 @@ impl Lab {
         sent
     }
 
-    /// Passes messages to and fro until both are silent.
+    /// Exchanges messages until both sides are idle.
     pub fn settle(&mut self, client: &mut Client, mut to_gateway: Vec<Datagram>) {
         for _ in 0..64 {
             let mut to_client = Vec::new();
@@ -402,12 +406,12 @@ impl Lab {
             if to_client.is_empty() {
                 return;
             }
-            to_gateway = self.answer(client, &to_client);
+            to_gateway = self.client_handle(client, &to_client);
         }
-        panic!("they never come to rest");
+        panic!("the exchange does not terminate");
     }
 
-    /// A client that is up.
+    /// Connects a client and asserts that it is up.
     pub fn connect(&mut self, config: client::Config) -> Client {
         let (mut client, first) = self.client(config);
         self.settle(&mut client, first);
@@ -415,13 +419,13 @@ impl Lab {
         client
     }
 
-    pub fn ask(&mut self, client: &mut Client, order: client::Order) -> Vec<Datagram> {
-        let (taken, output) = client.order(order, Millis(self.now), &mut self.rng);
-        assert!(taken);
+    pub fn client_command(&mut self, client: &mut Client, command: client::ClientCommand) -> Vec<Datagram> {
+        let (accepted, output) = client.command(command, Millis(self.now), &mut self.rng);
+        assert!(accepted);
         output.datagrams
     }
 
-    /// The one IKE SA that is established.
+    /// Returns the only established IKE SA.
     pub fn only(&self) -> Arc<IkeRecord> {
         let mut live = self.records.values().filter(|record| record.phase == Phase::Established);
         let first = live.next().expect("an IKE SA").clone();
@@ -429,9 +433,9 @@ impl Lab {
         first
     }
 
-    /// Both have the same SAs with the same keys, and nothing is left over.
-    pub fn assert_in_step(&self, client: &Client) {
-        assert_eq!(self.records.len(), 1, "no residue");
+    /// Asserts that both sides have the same SAs and keys, and no others.
+    pub fn assert_in_sync(&self, client: &Client) {
+        assert_eq!(self.records.len(), 1, "no leftover records");
         let record = self.only();
         let (_, gateway_spi, _, keys) = client.ike_keys().last().unwrap();
         assert_eq!(gateway_spi, record.spi);
@@ -450,18 +454,18 @@ impl Lab {
     }
 }
 
-/// Every script ends with what must hold of all that was sent.
+/// Checks I1 and I3 over all sent datagrams at the end of every test.
 impl Drop for Lab {
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
         }
-        type Place = (Spi, Spi, bool, bool, MessageId, u16);
-        let mut answers: HashMap<Place, &[u8]> = HashMap::new();
+        type MessageKey = (Spi, Spi, bool, bool, MessageId, u16);
+        let mut answers: HashMap<MessageKey, &[u8]> = HashMap::new();
         let mut ivs: HashMap<(Spi, Spi, [u8; 8]), &[u8]> = HashMap::new();
         for datagram in &self.sent {
             let (header, first) = Header::parse(&datagram.octets).unwrap();
-            // Nothing of it is committed, and each of these messages has keys of its own.
+            // IKE_INTERMEDIATE is not committed, and each exchange has its own keys.
             if header.exchange == ExchangeType::IKE_INTERMEDIATE {
                 continue;
             }
@@ -473,7 +477,7 @@ impl Drop for Lab {
             };
             let Header { spi_i, spi_r, initiator, response, message_id, .. } = header;
             let key = (spi_i, spi_r, initiator, response, message_id, fragment);
-            // Outside the window, whoever asks again about message IDs wants to hear something else.
+            // Message ID synchronization is outside the window, so its responses may differ.
             let synchronises =
                 response && message_id == MessageId(0) && header.exchange == ExchangeType::INFORMATIONAL;
             // A stale IKE SA probes with IDs that the lost history has used.
@@ -488,11 +492,11 @@ impl Drop for Lab {
             }
             let iv: [u8; 8] = octets[iv_at..iv_at + 8].try_into().unwrap();
             let known = ivs.entry((header.spi_i, header.spi_r, iv)).or_insert(&datagram.octets);
-            assert_eq!(*known, datagram.octets.as_slice(), "an IV twice (I1): {header:?}");
+            assert_eq!(*known, datagram.octets.as_slice(), "repeated IV (I1): {header:?}");
         }
     }
 }
 
-fn turned(datagram: &Datagram) -> Datagram {
+fn reversed(datagram: &Datagram) -> Datagram {
     Datagram::new(datagram.peer, datagram.local, datagram.octets.clone())
 }

@@ -1,8 +1,8 @@
-//! SHA-1 and the group of 1,024 bits: for who has nothing better, where the administrator has said so, and for nobody else.
+//! SHA-1 and MODP-1024 are used only if they are configured and the peer offers nothing better.
 
 use crypto::kex::Group;
-use ipsec::client::{Config, End};
-use ipsec::ike::Order;
+use ipsec::client::{Config, EndReason};
+use ipsec::ike::SaCommand;
 use ipsec::policy::suites::{legacy_esp, legacy_ike, modern_esp, modern_ike};
 use ipsec::policy::{Gateway, IkeProposal};
 use ipsec::wire::NotifyType;
@@ -13,7 +13,7 @@ fn old_client() -> Config {
     Config { ike: legacy_ike(), esp: legacy_esp(), ..client_config("anna") }
 }
 
-/// Legacy comes first in the file, by mistake.
+/// Returns a policy that lists the legacy suites first, by mistake.
 fn permissive() -> Gateway {
     let mut gateway = policy();
     let connection = &mut gateway.connections[0];
@@ -25,14 +25,14 @@ fn permissive() -> Gateway {
 //= test IN-2
 //= test IK-30
 #[test]
-fn nobody_gets_in_by_them_unless_they_are_configured() {
+fn legacy_suites_are_refused_unless_configured() {
     let mut gateway = policy();
     gateway.connections[0].ike = modern_ike();
     gateway.connections[0].children[0].esp = modern_esp();
     let mut lab = Lab::with(gateway);
     let (mut client, first) = lab.client(old_client());
     lab.settle(&mut client, first);
-    assert_eq!(client.ended(), Some(End::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
+    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::NO_PROPOSAL_CHOSEN)));
 
     let config = Config { esp: legacy_esp(), ike: modern_ike()[..1].to_vec(), ..client_config("anna") };
     let client = lab.connect(config);
@@ -41,25 +41,27 @@ fn nobody_gets_in_by_them_unless_they_are_configured() {
 
 //= test IN-2
 #[test]
-fn an_old_client_gets_in_and_rekeys_where_they_are() {
+fn legacy_client_connects_and_rekeys_if_configured() {
     let mut lab = Lab::with(permissive());
     let mut client = lab.connect(old_client());
     for _ in 0..2 {
         let record = lab.only();
-        for order in [Order::RekeyChild(record.spi, record.children[0].spi_in), Order::RekeyIke(record.spi)] {
-            let asked = lab.order(order);
-            let answers = lab.answer(&mut client, &asked);
+        for order in
+            [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
+        {
+            let request = lab.command(order);
+            let answers = lab.client_handle(&mut client, &request);
             lab.settle(&mut client, answers);
-            lab.assert_in_step(&client);
+            lab.assert_in_sync(&client);
         }
     }
     assert!(lab.only().children[0].suite.protection.to_string().ends_with("sha1"));
 }
 
-/// The client prefers the weak suites and begins with the weak group: it is asked for another one.
+/// The client prefers the weak suites and sends the weak group first. The gateway requests another group.
 //= test IN-2
 #[test]
-fn they_are_never_taken_where_both_have_something_better() {
+fn modern_suites_are_preferred_to_legacy() {
     let mut lab = Lab::with(permissive());
     let better: Vec<IkeProposal> =
         modern_ike().into_iter().filter(|suite| suite.group == Group::Modp2048).take(2).collect();
@@ -74,9 +76,11 @@ fn they_are_never_taken_where_both_have_something_better() {
         let record = lab.only();
         assert_eq!((record.suite.group, record.suite.prf), (better[0].group, better[0].prf));
         assert_eq!(record.children[0].suite.protection, modern_esp()[0].protection);
-        for order in [Order::RekeyChild(record.spi, record.children[0].spi_in), Order::RekeyIke(record.spi)] {
-            let asked = lab.order(order);
-            let answers = lab.answer(&mut client, &asked);
+        for order in
+            [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
+        {
+            let request = lab.command(order);
+            let answers = lab.client_handle(&mut client, &request);
             lab.settle(&mut client, answers);
         }
     }

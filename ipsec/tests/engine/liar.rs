@@ -1,4 +1,4 @@
-//! Somebody who knows the keys of a client and says what a client never would.
+//! Crafts messages with a client's keys that the client itself would never send.
 
 use crypto::cipher::{OpenKey, SealKey};
 use crypto::rng::Rng;
@@ -9,7 +9,7 @@ use ipsec::wire::{ExchangeType, Header, Message, Payloads};
 
 use crate::lab::Lab;
 
-/// A message of the client's newest IKE SA, which it has begun. `response`: to a request with this ID.
+/// Seals a message on the client's newest IKE SA, which the client must have initiated.
 pub fn seal(
     lab: &mut Lab,
     client: &Client,
@@ -28,24 +28,24 @@ pub fn seal(
     Datagram::new(local, gateway, octets)
 }
 
-/// What the gateway says in a message to the client.
-pub fn open(client: &Client, said: &Datagram) -> Payloads {
+/// Decrypts a message from the gateway to the client.
+pub fn open(client: &Client, datagram: &Datagram) -> Payloads {
     let (_, _, suite, keys) = client.ike_keys().last().unwrap();
     let (encr, integ) = keys.sent_by_responder();
     let open = OpenKey::reference(suite.protection, encr.as_bytes(), integ.as_bytes()).unwrap();
-    Message::parse(&said.octets).unwrap().encrypted.unwrap().open(&said.octets, &open).unwrap()
+    Message::parse(&datagram.octets).unwrap().encrypted.unwrap().open(&datagram.octets, &open).unwrap()
 }
 
-/// Sends a request with these payloads; the one answer to it.
-pub fn ask(
+/// Sends a request with these payloads and returns the single response.
+pub fn request(
     lab: &mut Lab,
     client: &Client,
     exchange: ExchangeType,
     message_id: MessageId,
     payloads: Payloads,
 ) -> Payloads {
-    let request = seal(lab, client, exchange, (false, message_id), payloads);
-    let replies = lab.deliver(&request);
+    let datagram = seal(lab, client, exchange, (false, message_id), payloads);
+    let replies = lab.deliver(&datagram);
     let [reply] = &replies[..] else { panic!("one reply: {:?}", lab.drops) };
     open(client, reply)
 }

@@ -1,8 +1,8 @@
-//! Deletes by either side and by both at once, silence, a new NAT mapping, a connection that left the configuration.
+//! Deletes by either side and by both at once, dead peers, NAT rebinding, and removal of a connection.
 
-use ipsec::client::{self, End};
-use ipsec::ike::{Event, Order, Verdict};
-use ipsec::record::{Path, Phase, Why};
+use ipsec::client::{self, EndReason};
+use ipsec::ike::{Action, Event, SaCommand};
+use ipsec::record::{CloseReason, Path, Phase};
 use ipsec::types::Millis;
 
 use crate::lab::{Lab, client_config};
@@ -10,52 +10,52 @@ use crate::lab::{Lab, client_config};
 //= test IK-84
 //= test IK-86
 #[test]
-fn the_peer_deletes() {
+fn peer_deletes_child_and_ike_sa() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     let child = client.children()[0].spi_in;
-    let asked = lab.ask(&mut client, client::Order::DeleteChild(child));
-    lab.settle(&mut client, asked);
+    let sent = lab.client_command(&mut client, client::ClientCommand::DeleteChild(child));
+    lab.settle(&mut client, sent);
     assert!(lab.only().children.is_empty() && client.children().is_empty());
 
-    let asked = lab.ask(&mut client, client::Order::Delete);
-    let reply = lab.deliver(&asked[0]);
+    let sent = lab.client_command(&mut client, client::ClientCommand::Delete);
+    let reply = lab.deliver(&sent[0]);
     assert!(lab.records.is_empty());
-    assert_eq!(lab.deliver(&asked[0]), reply, "also after the end a lost reply is repeated");
-    lab.answer(&mut client, &reply);
-    assert_eq!(client.ended(), Some(End::WeDeleted));
+    assert_eq!(lab.deliver(&sent[0]), reply, "the reply is retransmitted even after the SA is deleted");
+    lab.client_handle(&mut client, &reply);
+    assert_eq!(client.ended(), Some(EndReason::WeDeleted));
 }
 
 //= test IK-84
 //= test IK-86
 #[test]
-fn we_delete() {
+fn gateway_deletes_child_and_ike_sa() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
-    let asked = lab.order(Order::TerminateChild(ike, child));
-    let answers = lab.answer(&mut client, &asked);
+    let sent = lab.command(SaCommand::TerminateChild(ike, child));
+    let answers = lab.client_handle(&mut client, &sent);
     lab.settle(&mut client, answers);
     assert!(lab.only().children.is_empty() && client.children().is_empty());
 
-    let asked = lab.order(Order::Terminate(ike));
-    let answers = lab.answer(&mut client, &asked);
+    let sent = lab.command(SaCommand::Terminate(ike));
+    let answers = lab.client_handle(&mut client, &sent);
     lab.settle(&mut client, answers);
     assert!(lab.records.is_empty());
-    assert_eq!(client.ended(), Some(End::GatewayDeleted));
-    assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: Why::Terminated, .. })));
+    assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
+    assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::Terminated, .. })));
 }
 
 //= test IK-76
 #[test]
-fn crossing_deletes_end_quietly() {
+fn simultaneous_deletes_complete() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
-    let ours = lab.order(Order::TerminateChild(ike, child));
+    let ours = lab.command(SaCommand::TerminateChild(ike, child));
     let theirs_spi = client.children()[0].spi_in;
-    let theirs = lab.ask(&mut client, client::Order::DeleteChild(theirs_spi));
-    let mut answers = lab.answer(&mut client, &ours);
+    let theirs = lab.client_command(&mut client, client::ClientCommand::DeleteChild(theirs_spi));
+    let mut answers = lab.client_handle(&mut client, &ours);
     answers.extend(theirs);
     lab.settle(&mut client, answers);
     assert!(lab.only().children.is_empty() && client.children().is_empty());
@@ -66,27 +66,27 @@ fn crossing_deletes_end_quietly() {
 //= test IK-18
 //= test IK-87
 #[test]
-fn silence_is_asked_about_and_then_believed() {
+fn unanswered_liveness_check_removes_sa() {
     let mut lab = Lab::new();
     let client = lab.connect(client_config("anna"));
     assert!(lab.sleep(29_000).is_empty());
-    let asked = lab.sleep(2_000);
-    assert_eq!(asked.len(), 1);
-    assert!(lab.only().outstanding.is_some(), "committed before it leaves");
+    let sent = lab.sleep(2_000);
+    assert_eq!(sent.len(), 1);
+    assert!(lab.only().outstanding.is_some(), "committed before it is sent");
     let mut copies = Vec::new();
     for _ in 0..200 {
         copies.extend(lab.sleep(1_000));
     }
-    assert!(copies.iter().all(|copy| copy.octets == asked[0].octets), "the same octets each time");
+    assert!(copies.iter().all(|copy| copy.octets == sent[0].octets), "the same octets each time");
     assert_eq!(copies.len(), ipsec::limits::RETRANSMIT_TRIES as usize);
     assert!(lab.records.is_empty());
-    assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: Why::PeerSilent, .. })));
+    assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::PeerSilent, .. })));
     drop(client);
 }
 
 //= test IK-87
 #[test]
-fn packets_prove_life() {
+fn inbound_traffic_suppresses_liveness_checks() {
     let mut lab = Lab::new();
     let _client = lab.connect(client_config("anna"));
     let child = lab.only().children[0].spi_in;
@@ -98,16 +98,16 @@ fn packets_prove_life() {
 }
 
 #[test]
-fn a_connection_that_is_no_longer_configured_ends() {
+fn removed_connection_closes_its_sas() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     lab.gateway.connections.clear();
     lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
-    let asked = lab.sleep(0);
-    let answers = lab.answer(&mut client, &asked);
+    let sent = lab.sleep(0);
+    let answers = lab.client_handle(&mut client, &sent);
     lab.settle(&mut client, answers);
     assert!(lab.records.is_empty());
-    assert_eq!(client.ended(), Some(End::GatewayDeleted));
+    assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
 }
 
 //= test IK-99
@@ -115,21 +115,21 @@ fn a_connection_that_is_no_longer_configured_ends() {
 fn a_new_nat_mapping_is_followed_and_replicated() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
-    let mut asked = lab.ask(&mut client, client::Order::Liveness);
-    asked[0].local.set_port(61_000);
-    let reply = lab.deliver(&asked[0]);
-    assert_eq!(reply[0].local.port(), 61_000, "answered where it came from");
+    let mut sent = lab.client_command(&mut client, client::ClientCommand::Liveness);
+    sent[0].local.set_port(61_000);
+    let reply = lab.deliver(&sent[0]);
+    assert_eq!(reply[0].local.port(), 61_000, "the reply goes to the new port");
     assert_eq!(lab.only().path.peer.port(), 61_000);
 }
 
-/// The packet side tells of a new mapping once, and a decision may be under way then.
+/// The datapath reports a new mapping only once, possibly while a change is being committed.
 //= test CL-35
 #[test]
-fn a_new_mapping_that_shows_during_a_commit_is_replicated_after_it() {
+fn nat_rebinding_during_commit_is_replicated_afterwards() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     let (spi, path) = (lab.only().spi, lab.only().path);
-    let request = lab.ask(&mut client, client::Order::Liveness);
+    let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
     lab.hold = true;
     lab.deliver(&request[0]);
     let moved = Path { peer: std::net::SocketAddr::new(path.peer.ip(), 61_000), ..path };
@@ -141,41 +141,41 @@ fn a_new_mapping_that_shows_during_a_commit_is_replicated_after_it() {
     assert_eq!(lab.only().path, moved);
 }
 
-/// A request of ours is unanswered, and so holds back the Delete: the tunnel is closed all the same.
+/// An outstanding request blocks the Delete, but the tunnel is closed anyway.
 #[test]
-fn who_does_not_answer_has_to_go_too() {
+fn terminate_closes_sa_with_request_outstanding() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     let old = lab.only();
-    let asked = lab.order(Order::RekeyIke(old.spi));
-    assert!(lab.order(Order::Terminate(old.spi)).is_empty(), "the window of our requests is one");
+    let sent = lab.command(SaCommand::RekeyIke(old.spi));
+    assert!(lab.command(SaCommand::Terminate(old.spi)).is_empty(), "the window of our requests is one");
     let closing = lab.records[&old.spi].clone();
-    assert_eq!((closing.phase, closing.children.len()), (Phase::Closing { why: Why::Terminated }, 0));
-    // He answers after all, and gets the Delete.
-    let answers = lab.answer(&mut client, &asked);
+    assert_eq!((closing.phase, closing.children.len()), (Phase::Closing { why: CloseReason::Terminated }, 0));
+    // The peer finally responds, and gets the Delete.
+    let answers = lab.client_handle(&mut client, &sent);
     lab.settle(&mut client, answers);
-    assert_eq!(client.ended(), Some(End::GatewayDeleted));
+    assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
     for _ in 0..120 {
         lab.sleep(1_000);
     }
     assert!(lab.records.is_empty(), "{:?}", lab.records);
 }
 
-/// Nobody leads, say: what an order has led to counts for nothing, and the order is carried out later.
+/// If a command's change is rejected, for example without a leader, the command is retried later.
 #[test]
-fn an_order_survives_a_decision_that_could_not_be_committed() {
+fn command_is_retried_after_rejected_commit() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
-    for order in [Order::RekeyChild, Order::TerminateChild] {
+    for order in [SaCommand::RekeyChild, SaCommand::TerminateChild] {
         let record = lab.only();
         let child = record.children[0].spi_in;
-        assert!(lab.engine(|endpoint, ctx| endpoint.order(order(record.spi, child), ctx)));
+        assert!(lab.engine(|endpoint, ctx| endpoint.command(order(record.spi, child), ctx)));
         let decided = lab.engine(|endpoint, ctx| endpoint.timeout(ctx));
-        assert!(matches!(decided, Some(Verdict::Commit(_))), "{decided:?}");
+        assert!(matches!(decided, Some(Action::Commit(_))), "{decided:?}");
         lab.engine(|endpoint, ctx| endpoint.refused(record.spi, ctx));
-        let asked = lab.sleep(10_000);
-        let answers = lab.answer(&mut client, &asked);
+        let sent = lab.sleep(10_000);
+        let answers = lab.client_handle(&mut client, &sent);
         lab.settle(&mut client, answers);
-        assert!(lab.only().child(child).is_none(), "{:?} is forgotten", order(record.spi, child));
+        assert!(lab.only().child(child).is_none(), "{:?} was lost", order(record.spi, child));
     }
 }

@@ -1,11 +1,11 @@
-//! The IKE engine against our own client, without a socket: scripts in which every message can be held, lost,
-//! repeated or reordered, and every commit delayed, refused or left unknown.
+//! Tests the IKE engine against our client, without sockets. A test can hold, lose, duplicate or reorder any message,
+//! and delay or reject any commit or leave its outcome unknown.
 #![allow(clippy::unwrap_used)]
 
 mod admission;
 #[allow(dead_code, reason = "each crate uses a part of it")]
 #[path = "../../../testbed/src/support/ca.rs"]
-mod authority;
+mod ca;
 mod certificates;
 mod clients;
 mod configuration;

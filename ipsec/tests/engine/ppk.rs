@@ -1,14 +1,14 @@
-//! Post-quantum pre-shared keys: who has the same one gets in, who has another does not, and who has none where it may be so.
+//! Post-quantum pre-shared keys: admission with a matching, different or missing key.
 
 use crypto::Secret;
 use crypto::kex::Group;
-use ipsec::client::{self, End};
+use ipsec::client::{self, EndReason};
 use ipsec::policy::{AdditionalKe, Gateway, IdPattern, Ppk, SharedSecret, Start};
 use ipsec::wire::NotifyType;
 
-use crate::authority::Key;
+use crate::ca::Key;
 use crate::certificates::{Corp, start};
-use crate::further::{log_in, shaped};
+use crate::further::{log_in, with_additional};
 use crate::lab::{Lab, client_config, policy};
 use crate::start::Sites;
 
@@ -24,7 +24,7 @@ fn with_ppk(mut gateway: Gateway, id: &str, required: bool) -> Gateway {
     gateway
 }
 
-fn ours(id: &str, key: &[u8], required: bool) -> Option<client::Ppk> {
+fn client_ppk(id: &str, key: &[u8], required: bool) -> Option<client::Ppk> {
     Some(client::Ppk { id: id.into(), key: Secret::from_slice(key), required })
 }
 
@@ -33,30 +33,35 @@ fn ours(id: &str, key: &[u8], required: bool) -> Option<client::Ppk> {
 //= test PP-2
 //= test PP-3
 #[test]
-fn who_gets_in() {
-    let refused = Some(End::Refused(NotifyType::AUTHENTICATION_FAILED));
+fn ppk_admission_follows_both_policies() {
+    let refused = Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED));
     let (known, none) = (with_ppk(policy(), "*", false), policy());
     let required = with_ppk(policy(), "*", true);
     for (what, gateway, ppk, end) in [
-        ("both have it", &known, ours("quantum", KEY, true), None),
-        ("both have it, and the gateway wants it", &required, ours("quantum", KEY, false), None),
-        ("another key of the same name", &known, ours("quantum", b"a guess", false), refused),
-        ("a name that the gateway does not know", &known, ours("other", KEY, false), None),
-        ("such a name, and the client wants it", &known, ours("other", KEY, true), refused),
-        ("such a name, and the gateway wants one", &required, ours("other", KEY, false), refused),
-        ("the client has none", &known, None, None),
-        ("the client has none, and the gateway wants one", &required, None, refused),
-        ("the gateway has none", &none, ours("quantum", KEY, false), None),
+        ("both have it", &known, client_ppk("quantum", KEY, true), None),
+        ("both have it, and the gateway requires it", &required, client_ppk("quantum", KEY, false), None),
+        ("another key of the same name", &known, client_ppk("quantum", b"a guess", false), refused),
+        ("a name that the gateway does not know", &known, client_ppk("other", KEY, false), None),
+        ("an unknown name, and the client requires it", &known, client_ppk("other", KEY, true), refused),
         (
-            "the gateway has none, and the client wants it",
+            "an unknown name, and the gateway requires a PPK",
+            &required,
+            client_ppk("other", KEY, false),
+            refused,
+        ),
+        ("the client has none", &known, None, None),
+        ("the client has none, and the gateway requires one", &required, None, refused),
+        ("the gateway has none", &none, client_ppk("quantum", KEY, false), None),
+        (
+            "the gateway has none, and the client requires it",
             &none,
-            ours("quantum", KEY, true),
-            Some(End::NotAuthentic),
+            client_ppk("quantum", KEY, true),
+            Some(EndReason::NotAuthentic),
         ),
         (
-            "one that this connection does not take",
+            "a PPK that this connection does not allow",
             &with_ppk(policy(), "site*", false),
-            ours("quantum", KEY, false),
+            client_ppk("quantum", KEY, false),
             None,
         ),
     ] {
@@ -68,52 +73,59 @@ fn who_gets_in() {
             assert!(lab.records.is_empty(), "{what}");
             continue;
         }
-        lab.assert_in_step(&client);
-        let asked = lab.ask(&mut client, client::Order::RekeyIke);
-        lab.settle(&mut client, asked);
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
+        let request = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+        lab.settle(&mut client, request);
+        lab.assert_in_sync(&client);
     }
 }
 
-/// Together with ML-KEM, by certificate and by password: there the key is named with the last AUTH. The owner dies
-/// at every step.
+/// A PPK with ML-KEM, with a certificate and with a password, where PPK_IDENTITY accompanies the last AUTH. The owner
+/// fails at every step.
 //= test PP-4
 #[test]
-fn by_certificate_and_by_password() {
+fn ppk_works_with_certificate_and_password() {
     let corp = Corp::new(Key::P256);
-    let further = AdditionalKe::first(Group::MlKem768);
+    let additional = AdditionalKe::first(Group::MlKem768);
     for by_password in [false, true] {
         let gateway = if by_password { crate::eap::policy(&corp) } else { corp.policy(|_| {}) };
-        let gateway = with_ppk(shaped(gateway, further), "*", true);
-        for (key, is_in) in [(KEY, true), (b"a guess", false)] {
+        let gateway = with_ppk(with_additional(gateway, additional), "*", true);
+        for (key, admitted) in [(KEY, true), (b"a guess", false)] {
             let mut lab = Lab::with(gateway.clone());
             let ike = gateway.connections[0].ike.clone();
-            let config = client::Config { ike, ppk: ours("quantum", key, true), ..client_config("anna") };
+            let config =
+                client::Config { ike, ppk: client_ppk("quantum", key, true), ..client_config("anna") };
             let (mut client, first) = match by_password {
                 true => log_in(&mut lab, &corp, config),
                 false => start(&mut lab, config, corp.anna(Key::P256)),
             };
-            crate::eap::settle_by_many(&mut lab, &mut client, first);
-            assert_eq!(client.is_up(), is_in, "{by_password} {is_in}: {:?} {:?}", client.ended(), lab.events);
-            if is_in {
-                lab.assert_in_step(&client);
+            crate::eap::settle_with_takeovers(&mut lab, &mut client, first);
+            assert_eq!(
+                client.is_up(),
+                admitted,
+                "{by_password} {admitted}: {:?} {:?}",
+                client.ended(),
+                lab.events
+            );
+            if admitted {
+                lab.assert_in_sync(&client);
             }
         }
     }
 }
 
-/// Two gateways of ours, of which one calls.
+/// Two pontoon gateways, one of which initiates.
 //= test PP-2
 //= test PP-3
 #[test]
-fn when_we_call() {
-    let refused = ("the peer refuses IKE_AUTH", Some(NotifyType::AUTHENTICATION_FAILED));
+fn initiator_negotiates_ppk() {
+    let refused = ("the peer refused IKE_AUTH", Some(NotifyType::AUTHENTICATION_FAILED));
     type Shape = fn(&mut Gateway, &mut Gateway);
     type Failure = (&'static str, Option<NotifyType>);
     let cases: [(&str, Shape, Option<Failure>); 6] = [
         ("both have it", |_, _| {}, None),
         (
-            "only we have it, and may do without",
+            "only we have it, and it is optional",
             |lyon, paris| {
                 lyon.connections[0].ppk.required = false;
                 (paris.connections[0].ppk, paris.ppks) = (Ppk::default(), Vec::new());
@@ -126,7 +138,7 @@ fn when_we_call() {
             Some(refused),
         ),
         (
-            "the peer has others, and we may do without",
+            "the peer has other PPKs, and ours is optional",
             |lyon, paris| {
                 lyon.connections[0].ppk.required = false;
                 paris.connections[0].ppk = Ppk::default();
@@ -137,12 +149,12 @@ fn when_we_call() {
         (
             "the peer has none",
             |_, paris| (paris.connections[0].ppk, paris.ppks) = (Ppk::default(), Vec::new()),
-            Some(("the peer knows no post-quantum pre-shared keys", None)),
+            Some(("the peer does not use the required post-quantum pre-shared key", None)),
         ),
         (
-            "ours is gone",
+            "our PPK was removed",
             |lyon, _| lyon.ppks.clear(),
-            Some(("the peer knows no post-quantum pre-shared keys", None)),
+            Some(("the peer does not use the required post-quantum pre-shared key", None)),
         ),
     ];
     for (what, shape, failure) in cases {

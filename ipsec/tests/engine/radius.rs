@@ -1,25 +1,25 @@
-//! Users whom a RADIUS server knows: who gets in and with what, a server that is silent, lies or talks nonsense, and an owner
-//! that dies at any step.
+//! RADIUS authentication: admission and granted attributes, missing, forged or malformed responses, and owner failure
+//! at every step.
 
 use std::sync::Arc;
 
 use crypto::Secret;
-use ipsec::client::{Client, End, Order};
+use ipsec::client::{Client, ClientCommand, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{self, DropReason, Event, NoAnswer};
+use ipsec::ike::{self, DropReason, Event, RadiusQueryError};
 use ipsec::policy::{Auth, Gateway, Identity, Radius};
-use ipsec::radius::{Answer, Attribute, Cause, Demand, RestrictionPolicy, Stray};
-use ipsec::record::{Phase, Why};
+use ipsec::radius::{AccessResponse, Attribute, Cause, DiscardReason, DynamicRequest, RestrictionPolicy};
+use ipsec::record::{CloseReason, Phase};
 use ipsec::types::Millis;
 use ipsec::wire::{Eap, EapCode, EapType, NotifyType};
 
-use crate::authority::Key;
+use crate::ca::Key;
 use crate::certificates::Corp;
 use crate::eap::{ANNA, PASSWORD, log_in, send, take_over};
 use crate::lab::{CLIENT, GATEWAY, Lab};
 use crate::server::{self, Server, value};
 
-/// IKE_SA_INIT, and IKE_AUTH: who, identity, answer, success, AUTH.
+/// IKE_SA_INIT and five IKE_AUTH requests: IDi, EAP identity, challenge response, success, AUTH.
 const REQUESTS: usize = 6;
 
 fn radius() -> Arc<Radius> {
@@ -45,11 +45,11 @@ fn world() -> (Lab, Corp, Server) {
     (Lab::with(policy(&corp)), corp, Server::new(&radius().secret, PASSWORD))
 }
 
-/// Sends, and lets the server answer what it is asked.
+/// Sends a request to the gateway and lets the server answer the resulting queries.
 fn deliver(lab: &mut Lab, server: &mut Server, request: &[Datagram]) -> Vec<Datagram> {
     let mut reply = send(lab, request);
-    while let Some(question) = lab.asked.pop() {
-        reply.extend(lab.told(question.ticket, server.answer(&question)));
+    while let Some(query) = lab.radius_queries.pop() {
+        reply.extend(lab.radius_response(query.ticket, server.answer(&query)));
     }
     reply
 }
@@ -57,7 +57,7 @@ fn deliver(lab: &mut Lab, server: &mut Server, request: &[Datagram]) -> Vec<Data
 fn settle(lab: &mut Lab, server: &mut Server, client: &mut Client, mut request: Vec<Datagram>) {
     while !request.is_empty() {
         let reply = deliver(lab, server, &request);
-        request = lab.answer(client, &reply);
+        request = lab.client_handle(client, &reply);
     }
 }
 
@@ -74,17 +74,17 @@ fn reasons(lab: &Lab) -> Vec<&'static str> {
 //= test RA-5
 //= test RA-8
 #[test]
-fn a_server_lets_in_and_says_with_what() {
+fn access_accept_admits_user_with_granted_attributes() {
     let (mut lab, corp, mut server) = world();
     server.grants = vec![(8, vec![10, 99, 0, 5]), (25, vec![1, 2]), (25, vec![3]), (85, vec![0, 0, 0, 60])];
     let (mut client, mut request) = log_in(&mut lab, &corp, "CORP\\Anna@example.org", PASSWORD);
     for step in 1..=REQUESTS {
         assert!(lab.records.is_empty() && !client.is_up(), "before request {step}");
         let reply = deliver(&mut lab, &mut server, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
 
     let record = lab.only();
     assert_eq!(record.peer_id, Identity::parse("corp\\anna@example.org"));
@@ -93,10 +93,10 @@ fn a_server_lets_in_and_says_with_what() {
     assert_eq!((session.id, session.epoch, &*session.radius), (record.spi, lab.guard.epoch, "corp"));
     assert_eq!((session.class.clone(), session.interim_ms), (vec![vec![1, 2], vec![3]], Some(60_000)));
 
-    assert_eq!(server.heard.len(), 3);
-    for heard in &server.heard {
-        assert_eq!(heard[20], server::SIGNATURE, "it stands before all that a stranger says");
-        for (kind, said) in [
+    assert_eq!(server.requests.len(), 3);
+    for packet in &server.requests {
+        assert_eq!(packet[20], server::SIGNATURE, "Message-Authenticator precedes all peer-controlled data");
+        for (kind, expected) in [
             (server::USER_NAME, "CORP\\Anna@example.org".as_bytes()),
             (4, &[192, 0, 2, 1]),
             (30, GATEWAY.as_bytes()),
@@ -104,24 +104,24 @@ fn a_server_lets_in_and_says_with_what() {
             (32, b"gw.example.org"),
             (44, record.spi.to_string().as_bytes()),
         ] {
-            assert_eq!(value(heard, kind), said, "attribute {kind}");
+            assert_eq!(value(packet, kind), expected, "attribute {kind}");
         }
     }
 
-    let asked = lab.ask(&mut client, Order::RekeyIke);
+    let asked = lab.client_command(&mut client, ClientCommand::RekeyIke);
     lab.settle(&mut client, asked);
-    assert_eq!(lab.only().session, Some(session), "it goes along");
+    assert_eq!(lab.only().session, Some(session), "the new IKE SA inherits the session");
     assert!(lab.only().spi != record.spi);
 }
 
-/// Where the server knows him by another name, that one counts, and so does the connection that is his.
+/// A User-Name in the Access-Accept overrides the EAP identity and selects the connection.
 //= test RA-8
 #[test]
-fn who_it_is_the_server_says() {
+fn access_accept_user_name_overrides_identity() {
     for (grants, reason, connected) in [
         (vec![(server::USER_NAME, b"Eva@Example.org".to_vec())], None, "eva@example.org"),
         (vec![(server::USER_NAME, b"eva@elsewhere.org".to_vec())], Some("no connection for this user"), ""),
-        // None of the pool: then it is any.
+        // An address outside the pool is ignored.
         (vec![(8, vec![10, 99, 9, 9])], None, ANNA),
     ] {
         let (mut lab, corp, mut server) = world();
@@ -152,7 +152,7 @@ fn log_in_restricted(grants: server::Attributes, restrictions: RestrictionPolicy
         }
     }
     if !client.is_up() {
-        assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
         assert_eq!(reasons(&lab), [reported[0].rejection()]);
         assert!(lab.records.is_empty());
     }
@@ -213,7 +213,7 @@ fn restrictions_can_be_ignored_by_name_or_only_warned_about() {
 
 //= test RA-9
 #[test]
-fn a_session_ends_when_the_server_wants_it() {
+fn session_timeout_closes_sa() {
     let (mut lab, corp, mut server) = world();
     server.grants = vec![(27, vec![0, 0, 0, 100])];
     let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
@@ -221,33 +221,36 @@ fn a_session_ends_when_the_server_wants_it() {
     assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(Millis(1_700_000_101_000)));
     lab.gateway.connections[0].dpd_ms = 0;
     assert!(lab.sleep(99_000).is_empty());
-    let asked = lab.ask(&mut client, Order::RekeyIke);
+    let asked = lab.client_command(&mut client, ClientCommand::RekeyIke);
     lab.settle(&mut client, asked);
     lab.take_over();
     let spi = lab.only().spi;
-    assert!(!lab.sleep(1_001).is_empty(), "also by another owner, and of another IKE SA");
-    assert_eq!(lab.records[&spi].phase, Phase::Closing { why: Why::Expired });
+    assert!(!lab.sleep(1_001).is_empty(), "the timeout survives a rekey and a takeover");
+    assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Expired });
 }
 
-/// Later than it has said first, and then at once.
+/// The server first extends the session, then ends it immediately.
 //= test RA-13
 #[test]
-fn a_server_changes_when_a_session_ends() {
+fn server_can_change_session_timeout() {
     let (mut lab, corp, mut server) = world();
     server.grants = vec![(27, vec![0, 0, 0, 100])];
     let (mut client, first) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     settle(&mut lab, &mut server, &mut client, first);
     lab.gateway.connections[0].dpd_ms = 0;
     let (spi, until) = (lab.only().spi, Millis(1_700_000_301_000));
-    assert!(lab.order(ike::Order::Limit(spi, until)).is_empty(), "the client is told nothing");
+    assert!(
+        lab.command(ike::SaCommand::SetSessionEnd(spi, until)).is_empty(),
+        "nothing is sent to the client"
+    );
     assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(until));
     assert!(lab.sleep(200_000).is_empty() && lab.only().phase == Phase::Established);
     lab.take_over();
-    assert!(!lab.order(ike::Order::Limit(spi, Millis(1_700_000_000_000))).is_empty());
-    assert_eq!(lab.records[&spi].phase, Phase::Closing { why: Why::Expired });
+    assert!(!lab.command(ike::SaCommand::SetSessionEnd(spi, Millis(1_700_000_000_000))).is_empty());
+    assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Expired });
 }
 
-/// The octets of a Disconnect-Request, as a server makes them.
+/// Builds a Disconnect-Request as a server would.
 fn disconnect(attributes: &[(u8, Vec<u8>)]) -> Vec<u8> {
     let blank = [&[0, 9][..], &[0; 18]].concat();
     server::reply(&blank, 40, attributes, &radius().secret)
@@ -256,159 +259,168 @@ fn disconnect(attributes: &[(u8, Vec<u8>)]) -> Vec<u8> {
 //= test RA-12
 //= test RA-14
 #[test]
-fn only_a_server_can_demand_something() {
+fn disconnect_request_must_be_authentic() {
     const PROXY_STATE: u8 = 33;
     let secret = &radius().secret;
     let attributes =
         [(44, b"0700000012345678".to_vec()), (55, vec![0x65, 0x53, 0xf1, 0x00]), (PROXY_STATE, vec![7; 9])];
     let good = disconnect(&attributes);
-    let demand = Demand::open(&good, secret).unwrap();
-    assert!(demand.order.is_ok() && demand.at == Some(Millis(1_700_000_000_000)));
+    let demand = DynamicRequest::open(&good, secret).unwrap();
+    assert!(demand.command.is_ok() && demand.at == Some(Millis(1_700_000_000_000)));
     let padded = [&good[..], &[0; 9]].concat();
-    assert_eq!(Demand::open(&padded, secret).unwrap().authenticator(), demand.authenticator());
+    assert_eq!(DynamicRequest::open(&padded, secret).unwrap().authenticator(), demand.authenticator());
     let blank = [&[0, 9][..], &[0; 18]].concat();
     let unsigned = server::bare(&blank, 40, &attributes, secret);
-    assert!(Demand::open(&unsigned, secret).is_ok(), "the authenticator proves it, too");
+    assert!(DynamicRequest::open(&unsigned, secret).is_ok(), "the Request Authenticator is sufficient");
 
     let state = (PROXY_STATE, vec![7; 9]);
     let cause = (101, 503u32.to_be_bytes().to_vec());
     assert_eq!(
-        demand.answer(Ok(())).unwrap(),
+        demand.respond(Ok(())).unwrap(),
         server::reply(&good, 41, std::slice::from_ref(&state), secret)
     );
-    let refused = demand.answer(Err(Cause::SessionNotFound)).unwrap();
+    let refused = demand.respond(Err(Cause::SessionNotFound)).unwrap();
     assert_eq!(refused, server::reply(&good, 42, &[state, cause], secret));
 
-    let lying = [(server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
+    let bad_signature = [(server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
     for (what, datagram, stray) in [
-        ("a wrong signature", server::bare(&blank, 40, &lying, secret), Stray::Forged),
-        ("an answer", server::reply(&blank, 41, &attributes, secret), Stray::Malformed),
-        ("an odd time", disconnect(&[(55, vec![1])]), Stray::Malformed),
-        ("nothing", Vec::new(), Stray::Malformed),
-        ("cut short", good[..good.len() - 1].to_vec(), Stray::Malformed),
+        ("a wrong signature", server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
+        ("an answer", server::reply(&blank, 41, &attributes, secret), DiscardReason::Malformed),
+        ("an odd time", disconnect(&[(55, vec![1])]), DiscardReason::Malformed),
+        ("nothing", Vec::new(), DiscardReason::Malformed),
+        ("cut short", good[..good.len() - 1].to_vec(), DiscardReason::Malformed),
     ] {
-        assert_eq!(Demand::open(&datagram, secret).map(drop), Err(stray), "{what}");
+        assert_eq!(DynamicRequest::open(&datagram, secret).map(drop), Err(stray), "{what}");
     }
-    assert_eq!(Demand::open(&good, &Secret::from_slice(b"guessed")).map(drop), Err(Stray::Forged));
+    assert_eq!(
+        DynamicRequest::open(&good, &Secret::from_slice(b"guessed")).map(drop),
+        Err(DiscardReason::Forged)
+    );
     for at in 0..good.len() {
         let mut changed = good.clone();
         changed[at] ^= 0x40;
-        assert!(Demand::open(&changed, secret).is_err(), "octet {at}");
+        assert!(DynamicRequest::open(&changed, secret).is_err(), "octet {at}");
     }
 }
 
-/// Whatever goes wrong, the client hears the same, and the administrator what it was.
+/// Every failure looks the same to the client. The administrator gets the reason.
 //= test RA-6
 #[test]
-fn who_is_not_let_in() {
-    let request = |content: &[u8]| Answer::Challenge { eap: content.to_vec(), state: None };
-    let says = |answer: Answer| Ok((Server::address(), answer));
-    for (reason, told) in [
-        ("the RADIUS server refuses", says(Answer::Reject)),
-        ("no RADIUS server answers", Err(NoAnswer::Silent)),
-        ("more EAP than RADIUS can carry", Err(NoAnswer::TooLong)),
-        // An EAP success is no Access-Accept (RFC 3579, 2.6.3).
-        ("the RADIUS server asks for nothing that is EAP", says(request(&[3, 101, 0, 4]))),
-        ("the RADIUS server asks for nothing that is EAP", says(request(&[]))),
-        ("the RADIUS server asks for nothing that is EAP", says(request(&[1, 101, 0, 5]))),
-        ("the RADIUS server asks for nothing that is EAP", says(request(&[1, 101, 0xff, 0xff, 26]))),
+fn radius_failures_refuse_user_and_report_reason() {
+    let request = |content: &[u8]| AccessResponse::Challenge { eap: content.to_vec(), state: None };
+    let response = |answer: AccessResponse| Ok((Server::address(), answer));
+    for (reason, result) in [
+        ("rejected by the RADIUS server", response(AccessResponse::Reject)),
+        ("no response from any RADIUS server", Err(RadiusQueryError::Timeout)),
+        ("the EAP message is too long for RADIUS", Err(RadiusQueryError::TooLong)),
+        // An EAP-Success is not an Access-Accept (RFC 3579, 2.6.3).
+        ("the RADIUS challenge contains no EAP request", response(request(&[3, 101, 0, 4]))),
+        ("the RADIUS challenge contains no EAP request", response(request(&[]))),
+        ("the RADIUS challenge contains no EAP request", response(request(&[1, 101, 0, 5]))),
+        ("the RADIUS challenge contains no EAP request", response(request(&[1, 101, 0xff, 0xff, 26]))),
     ] {
         let (mut lab, corp, _) = world();
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        let question = loop {
+        let query = loop {
             let reply = send(&mut lab, &request);
-            if let Some(question) = lab.asked.pop() {
-                break question;
+            if let Some(query) = lab.radius_queries.pop() {
+                break query;
             }
-            request = lab.answer(&mut client, &reply);
+            request = lab.client_handle(&mut client, &reply);
         };
-        assert!(send(&mut lab, &request).is_empty() && lab.asked.is_empty(), "it is asked once");
+        assert!(
+            send(&mut lab, &request).is_empty() && lab.radius_queries.is_empty(),
+            "a retransmission causes no second query"
+        );
         assert_eq!(lab.drops, [DropReason::Busy]);
-        let reply = lab.told(question.ticket, told);
-        lab.answer(&mut client, &reply);
-        assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)), "{reason}");
+        let reply = lab.radius_response(query.ticket, result);
+        lab.client_handle(&mut client, &reply);
+        assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)), "{reason}");
         assert_eq!(reasons(&lab), [reason]);
-        assert!(lab.told(question.ticket, says(Answer::Reject)).is_empty(), "an answer counts once");
+        assert!(
+            lab.radius_response(query.ticket, response(AccessResponse::Reject)).is_empty(),
+            "a second response is ignored"
+        );
         assert!(lab.records.is_empty());
     }
     let (mut lab, corp, mut server) = world();
     let (mut client, first) = log_in(&mut lab, &corp, ANNA, "battery staple");
     settle(&mut lab, &mut server, &mut client, first);
-    assert_eq!(reasons(&lab), ["the RADIUS server refuses"]);
-    assert_eq!(client.ended(), Some(End::Refused(NotifyType::AUTHENTICATION_FAILED)));
+    assert_eq!(reasons(&lab), ["rejected by the RADIUS server"]);
+    assert_eq!(client.ended(), Some(EndReason::Refused(NotifyType::AUTHENTICATION_FAILED)));
 }
 
-/// A key that client and server do not share proves nothing, and no key neither.
+/// Authentication fails if the server supplies no key, or one that the client does not share.
 //= test RA-4
 #[test]
-fn without_a_key_nobody_is_in() {
+fn missing_or_wrong_session_key_is_refused() {
     for (key, reason) in [
-        (None, "an EAP method that makes no key"),
-        (Some(Secret::from([1; 64])), "an AUTH that does not follow from EAP"),
+        (None, "the EAP method derived no key"),
+        (Some(Secret::from([1; 64])), "AUTH does not match the EAP session key"),
     ] {
         let (mut lab, corp, mut server) = world();
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         while !request.is_empty() {
             let mut reply = send(&mut lab, &request);
-            while let Some(question) = lab.asked.pop() {
-                let mut told = server.answer(&question);
-                if let Ok((_, Answer::Accept(accept))) = &mut told {
+            while let Some(query) = lab.radius_queries.pop() {
+                let mut result = server.answer(&query);
+                if let Ok((_, AccessResponse::Accept(accept))) = &mut result {
                     accept.key = key.clone();
                 }
-                reply.extend(lab.told(question.ticket, told));
+                reply.extend(lab.radius_response(query.ticket, result));
             }
-            request = lab.answer(&mut client, &reply);
+            request = lab.client_handle(&mut client, &reply);
         }
         assert_eq!(reasons(&lab), [reason]);
         assert!(lab.records.is_empty() && !client.is_up());
     }
 }
 
-/// Nothing is told to the client: it asks again by itself.
+/// On overload the gateway sends nothing, and the client retransmits.
 #[test]
-fn too_many_questions_cost_a_retransmission() {
+fn query_overload_costs_one_retransmission() {
     let (mut lab, corp, mut server) = world();
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
     for _ in 0..2 {
         let reply = send(&mut lab, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
     assert!(send(&mut lab, &request).is_empty());
-    let question = lab.asked.pop().unwrap();
-    assert!(lab.told(question.ticket, Err(NoAnswer::Overload)).is_empty());
+    let query = lab.radius_queries.pop().unwrap();
+    assert!(lab.radius_response(query.ticket, Err(RadiusQueryError::Overload)).is_empty());
     settle(&mut lab, &mut server, &mut client, request);
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
 }
 
-/// The standby knows what the server wants to have back. What was asked and not answered is asked again.
+/// The standby has the server's State attribute. An unanswered query is repeated.
 #[test]
-fn the_owner_dies_at_any_step() {
-    for (last, under_way) in (1..REQUESTS).flat_map(|last| [(last, false), (last, true)]) {
+fn login_survives_takeover_at_every_step() {
+    for (last, query_pending) in (1..REQUESTS).flat_map(|last| [(last, false), (last, true)]) {
         let (mut lab, corp, mut server) = world();
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
         let mut mirrored = Vec::new();
         for _ in 1..=last {
             let reply = deliver(&mut lab, &mut server, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.take_fresh(ctx)));
-            request = lab.answer(&mut client, &reply);
+            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+            request = lab.client_handle(&mut client, &reply);
         }
         let sent = lab.sent.len();
-        if under_way && last + 1 < REQUESTS {
+        if query_pending && last + 1 < REQUESTS {
             send(&mut lab, &request);
-            lab.asked.clear();
-            // Replies before the end of IKE_AUTH may differ between owners (DESIGN, I3).
+            lab.radius_queries.clear();
+            // Replies before the end of IKE_AUTH may differ between owners (I3).
             lab.sent.truncate(sent);
         }
         take_over(&mut lab, &mirrored);
         settle(&mut lab, &mut server, &mut client, request);
         assert!(client.is_up(), "after {last}: {:?} {:?} {:?}", client.ended(), lab.drops, reasons(&lab));
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
     }
 }
 
-/// A connection of our own users beside one of the company's: the name decides.
+/// With one connection for local users and one for RADIUS users, the user name selects the connection.
 #[test]
-fn some_users_are_ours() {
+fn local_and_radius_users_coexist() {
     let (mut lab, corp, mut server) = world();
     let ours = crate::eap::policy(&corp);
     lab.gateway.users = ours.users;
@@ -419,50 +431,58 @@ fn some_users_are_ours() {
         let (mut client, first) = log_in(&mut lab, &corp, name, PASSWORD);
         settle(&mut lab, &mut server, &mut client, first);
         assert!(client.is_up(), "{name}: {:?} {:?}", client.ended(), reasons(&lab));
-        assert_eq!(server.heard.len(), asked, "{name}");
+        assert_eq!(server.requests.len(), asked, "{name}");
     }
 }
 
-/// What is not the server's word on this very request is none.
+/// Only an authentic response to this exact request is accepted.
 //= test RA-2
 //= test RA-3
 #[test]
-fn answers_of_others_are_dropped() {
+fn forged_or_unrelated_responses_are_dropped() {
     let (mut lab, corp, _) = world();
     let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-    while lab.asked.is_empty() {
+    while lab.radius_queries.is_empty() {
         let reply = send(&mut lab, &request);
-        request = lab.answer(&mut client, &reply);
+        request = lab.client_handle(&mut client, &reply);
     }
-    let mut question = lab.asked.pop().unwrap();
+    let mut query = lab.radius_queries.pop().unwrap();
     let secret = radius().secret.clone();
-    // A long message goes in several attributes, and comes back in one piece.
+    // A long EAP message is split across attributes and reassembled.
     let long = Eap::new(EapCode::REQUEST, 5, EapType::IDENTITY, &[7; 600]);
-    question.access.eap.clear();
-    long.emit(&mut question.access.eap);
-    let asked = question.access.request(9, [3; 16], &secret).unwrap();
-    assert_eq!(value(asked.octets(), server::EAP_MESSAGE), question.access.eap);
-    let attributes = [(server::STATE, vec![1; 16]), (server::EAP_MESSAGE, question.access.eap.clone())];
+    query.access.eap.clear();
+    long.emit(&mut query.access.eap);
+    let asked = query.access.request(9, [3; 16], &secret).unwrap();
+    assert_eq!(value(asked.octets(), server::EAP_MESSAGE), query.access.eap);
+    let attributes = [(server::STATE, vec![1; 16]), (server::EAP_MESSAGE, query.access.eap.clone())];
     let good = server::reply(asked.octets(), server::CHALLENGE, &attributes, &secret);
-    let challenge = Answer::Challenge { eap: question.access.eap.clone(), state: Some(vec![1; 16]) };
-    assert_eq!(Answer::from(&asked.open(&good).unwrap()), challenge);
+    let challenge = AccessResponse::Challenge { eap: query.access.eap.clone(), state: Some(vec![1; 16]) };
+    assert_eq!(AccessResponse::from(&asked.open(&good).unwrap()), challenge);
     let padded = [&good[..], &[0; 9]].concat();
     assert_eq!(
-        Answer::from(&asked.open(&padded).unwrap()),
+        AccessResponse::from(&asked.open(&padded).unwrap()),
         challenge,
-        "what is behind the length is nothing"
+        "octets beyond the Length field are ignored"
     );
 
-    let other = question.access.request(9, [4; 16], &secret).unwrap();
+    let other = query.access.request(9, [4; 16], &secret).unwrap();
     let answer = |code, secret: &Secret| server::reply(asked.octets(), code, &attributes, secret);
     for (what, datagram, stray) in [
-        ("another secret", answer(server::ACCEPT, &Secret::from_slice(b"guessed")), Stray::Forged),
-        ("no signature", server::bare(asked.octets(), server::ACCEPT, &attributes, &secret), Stray::Unsigned),
-        ("an accounting response", answer(5, &secret), Stray::Unasked),
-        ("our own request", asked.octets().to_vec(), Stray::Unasked),
-        ("to an earlier request", server::reply(other.octets(), server::ACCEPT, &[], &secret), Stray::Forged),
-        ("nothing", Vec::new(), Stray::Malformed),
-        ("cut short", good[..good.len() - 1].to_vec(), Stray::Malformed),
+        ("another secret", answer(server::ACCEPT, &Secret::from_slice(b"guessed")), DiscardReason::Forged),
+        (
+            "no signature",
+            server::bare(asked.octets(), server::ACCEPT, &attributes, &secret),
+            DiscardReason::Unsigned,
+        ),
+        ("an accounting response", answer(5, &secret), DiscardReason::Unsolicited),
+        ("our own request", asked.octets().to_vec(), DiscardReason::Unsolicited),
+        (
+            "to an earlier request",
+            server::reply(other.octets(), server::ACCEPT, &[], &secret),
+            DiscardReason::Forged,
+        ),
+        ("nothing", Vec::new(), DiscardReason::Malformed),
+        ("cut short", good[..good.len() - 1].to_vec(), DiscardReason::Malformed),
     ] {
         assert_eq!(asked.open(&datagram).map(|_| ()), Err(stray), "{what}");
     }
@@ -471,6 +491,6 @@ fn answers_of_others_are_dropped() {
         changed[at] ^= 0x40;
         assert!(asked.open(&changed).is_err(), "octet {at}");
     }
-    question.access.eap = vec![0; 4_000];
-    assert!(question.access.request(9, [3; 16], &secret).is_err(), "it fits into no packet");
+    query.access.eap = vec![0; 4_000];
+    assert!(query.access.request(9, [3; 16], &secret).is_err(), "the request is too long for a packet");
 }

@@ -1,18 +1,19 @@
-//! The records go back to a backup, and with them the epoch. The peer keeps what it has learned in the lost history.
+//! Recovery after the records and the epoch are restored from a backup, while the peer keeps its state from the lost
+//! history.
 //!
-//! Each script ends with the check of `Lab` that no IV was used twice, over both histories.
+//! Each test ends with the check of `Lab` that no IV was used twice, over both histories.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ipsec::client::{self, Client, End};
+use ipsec::client::{self, Client, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{DropReason, Event, Order};
+use ipsec::ike::{DropReason, Event, SaCommand};
 use ipsec::limits::recovery::{
-    AT_ONCE, CLOSING_PATIENCE_MS, INITIATOR_PATIENCE_MS, PATIENCE_MS, PROBE_INTERVAL_MS,
+    CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, TIMEOUT_MS,
 };
 use ipsec::policy::Start;
-use ipsec::record::{IkeRecord, Path, Phase, Why};
+use ipsec::record::{CloseReason, IkeRecord, Path, Phase};
 use ipsec::types::{Epoch, Millis, Spi};
 use ipsec::wire::{ExchangeType, Header};
 
@@ -33,7 +34,7 @@ fn back_up(lab: &mut Lab) -> Backup {
 
 fn restore(lab: &mut Lab, Backup(records, epoch): &Backup) {
     (lab.records, lab.guard.epoch) = (records.clone(), *epoch);
-    lab.farewells.clear();
+    lab.tombstones.clear();
     lab.stale.ike.extend(records.keys());
     lab.stale.children.extend(records.values().flat_map(|record| &record.children).map(|child| child.spi_in));
     lab.events.clear();
@@ -47,12 +48,12 @@ fn connected() -> (Lab, Client) {
     (lab, client)
 }
 
-/// The gateway checks liveness so many times. Returns the client's responses.
+/// Runs `count` liveness checks of the gateway. Returns the client's responses.
 fn liveness_checks(lab: &mut Lab, client: &mut Client, count: u32) -> Vec<Datagram> {
     let mut recorded = Vec::new();
     for _ in 0..count {
         let request = lab.sleep(DPD_MS);
-        let response = lab.answer(client, &request);
+        let response = lab.client_handle(client, &request);
         assert_eq!(response.len(), 1);
         lab.deliver(&response[0]);
         recorded.extend(response);
@@ -60,7 +61,7 @@ fn liveness_checks(lab: &mut Lab, client: &mut Client, count: u32) -> Vec<Datagr
     recorded
 }
 
-/// Advances to each timeout of the engine for so long. Without a client, all that is sent is lost.
+/// Runs the engine's timers for `millis`. Without a client, all sent datagrams are lost.
 fn run(lab: &mut Lab, mut client: Option<&mut Client>, millis: u64) {
     let end = lab.now + millis;
     while let Some(Millis(at)) = lab.engine(|endpoint, _| endpoint.next_timeout()).filter(|at| at.0 <= end) {
@@ -69,7 +70,7 @@ fn run(lab: &mut Lab, mut client: Option<&mut Client>, millis: u64) {
         let next = lab.engine(|endpoint, _| endpoint.next_timeout());
         assert!(next.is_none_or(|next| next.0 > lab.now), "the engine would spin");
         if let Some(client) = client.as_deref_mut() {
-            let responses = lab.answer(client, &sent);
+            let responses = lab.client_handle(client, &sent);
             lab.settle(client, responses);
         }
     }
@@ -92,7 +93,7 @@ fn assert_nothing_stale(lab: &Lab) {
 }
 
 fn assert_recovered(lab: &Lab, client: &Client) {
-    lab.assert_in_step(client);
+    lab.assert_in_sync(client);
     assert_nothing_stale(lab);
     assert_eq!(lab.events.iter().filter(|event| matches!(event, Event::Recovered { .. })).count(), 1);
     assert_eq!(failures(lab), [""; 0]);
@@ -119,7 +120,7 @@ fn the_same_backup_can_be_restored_in_the_middle_of_its_recovery() {
     for _ in 0..3 {
         restore(&mut lab, &backup);
         let probes = lab.sleep(0);
-        lab.answer(&mut client, &probes);
+        lab.client_handle(&mut client, &probes);
     }
     restore(&mut lab, &backup);
     run(&mut lab, Some(&mut client), 1_000);
@@ -131,7 +132,7 @@ fn requests_and_moves_change_nothing_on_a_stale_sa() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);
     let child = client.children()[0].spi_in;
-    let recorded = lab.ask(&mut client, client::Order::RekeyChild(child));
+    let recorded = lab.client_command(&mut client, client::ClientCommand::RekeyChild(child));
     lab.settle(&mut client, recorded.clone());
     restore(&mut lab, &backup);
     assert_eq!(lab.deliver(&recorded[0]), []);
@@ -147,7 +148,7 @@ fn an_unanswered_request_of_the_peer_does_not_hold_up_recovery() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
-    let request = lab.ask(&mut client, client::Order::Liveness);
+    let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
     assert_eq!(lab.deliver(&request[0]), []);
     run(&mut lab, Some(&mut client), 0);
     assert_recovered(&lab, &client);
@@ -158,10 +159,10 @@ fn a_recorded_response_does_not_derive_the_keys_of_the_lost_history() {
     for rekey_ike in [false, true] {
         let (mut lab, mut client) = connected();
         let record = lab.only();
-        let child = Order::RekeyChild(record.spi, record.children[0].spi_in);
-        let request = lab.order(if rekey_ike { Order::RekeyIke(record.spi) } else { child });
+        let child = SaCommand::RekeyChild(record.spi, record.children[0].spi_in);
+        let request = lab.command(if rekey_ike { SaCommand::RekeyIke(record.spi) } else { child });
         let backup = back_up(&mut lab);
-        let recorded = lab.answer(&mut client, &request);
+        let recorded = lab.client_handle(&mut client, &request);
         lab.settle(&mut client, recorded.clone());
         let lost = lab.only();
         restore(&mut lab, &backup);
@@ -178,7 +179,7 @@ fn a_recorded_response_does_not_derive_the_keys_of_the_lost_history() {
 #[test]
 fn an_outstanding_request_that_never_arrived_is_given_up() {
     let (mut lab, mut client) = connected();
-    lab.order(Order::RekeyIke(lab.only().spi));
+    lab.command(SaCommand::RekeyIke(lab.only().spi));
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     run(&mut lab, Some(&mut client), 0);
@@ -220,7 +221,7 @@ fn waits_for_a_late_network() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
-    run(&mut lab, None, PATIENCE_MS / 2);
+    run(&mut lab, None, TIMEOUT_MS / 2);
     assert_eq!(lab.records, backup.0, "probes are not committed");
     run(&mut lab, Some(&mut client), 20_000);
     assert_recovered(&lab, &client);
@@ -231,10 +232,10 @@ fn drops_the_sa_of_a_silent_peer_after_a_bounded_number_of_probes() {
     let (mut lab, _) = connected();
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
-    run(&mut lab, None, PATIENCE_MS + CLOSING_PATIENCE_MS);
+    run(&mut lab, None, TIMEOUT_MS + CLOSING_TIMEOUT_MS);
     assert!(lab.records.is_empty());
     assert_eq!(failures(&lab), ["the peer does not answer"]);
-    assert!(matches!(lab.events.last(), Some(Event::Down { why: Why::PeerSilent, .. })));
+    assert!(matches!(lab.events.last(), Some(Event::Down { why: CloseReason::PeerSilent, .. })));
     assert!(lab.sent.len() < 30_000, "{} probes", lab.sent.len());
 }
 
@@ -243,12 +244,12 @@ fn deletes_the_ike_sa_if_the_peer_refuses_the_child_and_a_new_one() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);
     let child = client.children()[0].spi_in;
-    let request = lab.ask(&mut client, client::Order::RekeyChild(child));
+    let request = lab.client_command(&mut client, client::ClientCommand::RekeyChild(child));
     lab.settle(&mut client, request);
     restore(&mut lab, &backup);
     run(&mut lab, Some(&mut client), 0);
     assert_eq!(failures(&lab), ["the peer refuses to replace a child SA"]);
-    assert_eq!((lab.records.len(), client.ended()), (0, Some(End::GatewayDeleted)));
+    assert_eq!((lab.records.len(), client.ended()), (0, Some(EndReason::GatewayDeleted)));
 }
 
 #[test]
@@ -256,12 +257,12 @@ fn deletes_the_ike_sa_if_the_peer_keeps_refusing_its_rekey() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
-    // The client says TEMPORARY_FAILURE until this request is answered, which it never is.
+    // The client responds with TEMPORARY_FAILURE until this request is answered, which never happens.
     let child = client.children()[0].spi_in;
-    lab.ask(&mut client, client::Order::RekeyChild(child));
+    lab.client_command(&mut client, client::ClientCommand::RekeyChild(child));
     run(&mut lab, Some(&mut client), 10_000);
     assert_eq!(failures(&lab), ["the peer refuses to rekey the IKE SA"]);
-    assert_eq!((lab.records.len(), client.ended()), (0, Some(End::GatewayDeleted)));
+    assert_eq!((lab.records.len(), client.ended()), (0, Some(EndReason::GatewayDeleted)));
 }
 
 #[test]
@@ -270,36 +271,36 @@ fn terminate_and_a_pending_delete_reach_the_peer() {
         let (mut lab, mut client) = connected();
         let spi = lab.only().spi;
         if before_backup {
-            lab.order(Order::Terminate(spi));
+            lab.command(SaCommand::Terminate(spi));
         }
         let backup = back_up(&mut lab);
         if !before_backup {
             liveness_checks(&mut lab, &mut client, 5);
         }
         restore(&mut lab, &backup);
-        lab.order(Order::Terminate(spi));
-        assert_eq!(lab.records[&spi].phase, Phase::Closing { why: Why::Terminated });
+        lab.command(SaCommand::Terminate(spi));
+        assert_eq!(lab.records[&spi].phase, Phase::Closing { why: CloseReason::Terminated });
         run(&mut lab, Some(&mut client), 1_000);
-        assert_eq!((lab.records.len(), client.ended()), (0, Some(End::GatewayDeleted)));
+        assert_eq!((lab.records.len(), client.ended()), (0, Some(EndReason::GatewayDeleted)));
     }
 }
 
 #[test]
 fn a_replaced_sa_is_removed_and_its_successor_recovered() {
     let (mut lab, mut client) = connected();
-    let request = lab.ask(&mut client, client::Order::RekeyIke);
+    let request = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
     let response = lab.deliver(&request[0]);
     let backup = back_up(&mut lab);
     assert_eq!(backup.0.len(), 2);
-    let delete = lab.answer(&mut client, &response);
+    let delete = lab.client_handle(&mut client, &response);
     lab.settle(&mut client, delete);
     restore(&mut lab, &backup);
-    run(&mut lab, Some(&mut client), CLOSING_PATIENCE_MS);
+    run(&mut lab, Some(&mut client), CLOSING_TIMEOUT_MS);
     assert_recovered(&lab, &client);
 }
 
-/// After each message of the gateway, which is delivered or lost. If the peer has taken the rekey of the IKE SA, the new owner
-/// may not use the response, and ends the SA.
+/// The owner fails after each message that it sends, whether delivered or lost. If the peer has accepted the IKE SA
+/// rekey, the new owner may not use the response, and closes the SA.
 #[test]
 fn a_new_owner_continues_the_recovery() {
     for (exchanges, delivered) in (0..4).flat_map(|count| [(count, false), (count, true)]) {
@@ -308,19 +309,19 @@ fn a_new_owner_continues_the_recovery() {
         restore(&mut lab, &backup);
         let mut requests = lab.sleep(0);
         for _ in 0..exchanges {
-            let responses = lab.answer(&mut client, &requests);
+            let responses = lab.client_handle(&mut client, &requests);
             requests = responses.iter().flat_map(|response| lab.deliver(response)).collect();
             requests.extend(lab.sleep(0));
         }
         if delivered {
-            lab.answer(&mut client, &requests);
+            lab.client_handle(&mut client, &requests);
         }
         lab.take_over();
         run(&mut lab, Some(&mut client), 20_000);
         if (exchanges, delivered) == (1, true) {
             assert_eq!((lab.records.len(), failures(&lab).len()), (0, 1));
         } else {
-            lab.assert_in_step(&client);
+            lab.assert_in_sync(&client);
             assert_nothing_stale(&lab);
         }
     }
@@ -333,12 +334,12 @@ fn a_planned_move_waits_for_a_rekey_and_starts_none() {
         let backup = back_up(&mut lab);
         restore(&mut lab, &backup);
         let probes = lab.sleep(0);
-        let response = lab.answer(&mut client, &probes);
+        let response = lab.client_handle(&mut client, &probes);
         lab.deliver(&response[0]);
         let rekey = if rekey_sent { lab.sleep(0) } else { Vec::new() };
         lab.engine(|endpoint, ctx| endpoint.pause_recovery(ctx));
         assert_eq!(lab.engine(|endpoint, _| endpoint.is_rekeying_stale()), rekey_sent);
-        let response = lab.answer(&mut client, &rekey);
+        let response = lab.client_handle(&mut client, &rekey);
         lab.settle(&mut client, response);
         assert!(!lab.engine(|endpoint, _| endpoint.is_rekeying_stale()));
         assert_eq!(lab.stale.ike.contains(&lab.only().spi), !rekey_sent);
@@ -365,15 +366,15 @@ fn a_refused_commit_is_tried_again() {
 }
 
 #[test]
-fn commits_are_bounded_and_a_peer_that_is_heard_goes_first() {
+fn commits_are_bounded_and_active_peers_go_first() {
     let mut lab = Lab::new();
     let mut clients: Vec<Client> =
         (0..6).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     let last = *lab.records.keys().last().unwrap();
-    let heard = clients.iter_mut().find(|client| client.ike_keys().any(|(_, spi, ..)| spi == last)).unwrap();
-    let request = lab.ask(heard, client::Order::Liveness);
+    let active = clients.iter_mut().find(|client| client.ike_keys().any(|(_, spi, ..)| spi == last)).unwrap();
+    let request = lab.client_command(active, client::ClientCommand::Liveness);
     lab.deliver(&request[0]);
     lab.hold = true;
     for at in 0..clients.len() {
@@ -382,17 +383,18 @@ fn commits_are_bounded_and_a_peer_that_is_heard_goes_first() {
         let header = Header::peek(&probes[0].octets).unwrap();
         assert_eq!((header.sender_spi() == last, header.exchange), (at == 0, ExchangeType::INFORMATIONAL));
         for client in &mut clients {
-            lab.answer(client, &probes).iter().for_each(|response| drop(lab.deliver(response)));
+            lab.client_handle(client, &probes).iter().for_each(|response| drop(lab.deliver(response)));
         }
     }
     lab.sleep(0);
-    assert_eq!(lab.held.len(), AT_ONCE);
+    assert_eq!(lab.held.len(), CONCURRENT_MAX);
 
     lab.hold = false;
     let held = std::mem::take(&mut lab.held);
     let mut requests: Vec<Datagram> = held.into_iter().flat_map(|it| lab.commit(it).unwrap()).collect();
     while !requests.is_empty() {
-        let responses: Vec<Datagram> = clients.iter_mut().flat_map(|it| lab.answer(it, &requests)).collect();
+        let responses: Vec<Datagram> =
+            clients.iter_mut().flat_map(|it| lab.client_handle(it, &requests)).collect();
         requests = responses.iter().flat_map(|response| lab.deliver(response)).collect();
         requests.extend(lab.sleep(0));
     }
@@ -411,8 +413,8 @@ fn creates_a_child_with_the_same_selectors_if_the_peer_has_rekeyed_it() {
     let mut sites = connected_sites();
     let backup = back_up(&mut sites.lyon);
     let (old, theirs) = (sites.lyon.only(), sites.paris.only());
-    let order = Order::RekeyChild(theirs.spi, theirs.children[0].spi_in);
-    sites.paris.engine(|endpoint, ctx| endpoint.order(order, ctx));
+    let command = SaCommand::RekeyChild(theirs.spi, theirs.children[0].spi_in);
+    sites.paris.engine(|endpoint, ctx| endpoint.command(command, ctx));
     sites.pass(0);
     restore(&mut sites.lyon, &backup);
     sites.pass(0);
@@ -431,11 +433,11 @@ fn our_own_connection_starts_again_with_initial_contact() {
     let mut sites = Sites::with(Start::Always, Start::None, keep);
     sites.pass(0);
     let backup = back_up(&mut sites.lyon);
-    let order = Order::RekeyIke(sites.lyon.only().spi);
-    sites.lyon.engine(|endpoint, ctx| endpoint.order(order, ctx));
+    let command = SaCommand::RekeyIke(sites.lyon.only().spi);
+    sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx));
     sites.pass(0);
     restore(&mut sites.lyon, &backup);
-    sites.pass_in_steps(INITIATOR_PATIENCE_MS + CLOSING_PATIENCE_MS + 1_000);
+    sites.pass_in_steps(INITIATOR_TIMEOUT_MS + CLOSING_TIMEOUT_MS + 1_000);
     // Without INITIAL_CONTACT, Paris would keep the IKE SA of the lost history.
     sites.assert_one();
     assert_nothing_stale(&sites.lyon);
@@ -445,13 +447,13 @@ fn our_own_connection_starts_again_with_initial_contact() {
 fn a_connecting_sa_is_removed_and_started_again() {
     let mut sites = Sites::new(Start::Always, Start::None);
     let init = sites.lyon.sleep(0);
-    let response = sites.paris.deliver(&crate::start::turned(&init[0]));
-    let auth = sites.lyon.deliver(&crate::start::turned(&response[0]));
+    let response = sites.paris.deliver(&crate::start::reversed(&init[0]));
+    let auth = sites.lyon.deliver(&crate::start::reversed(&response[0]));
     let backup = back_up(&mut sites.lyon);
     assert!(backup.0.values().all(|record| record.phase == Phase::Connecting) && backup.0.len() == 1);
-    let recorded = sites.paris.deliver(&crate::start::turned(&auth[0]));
+    let recorded = sites.paris.deliver(&crate::start::reversed(&auth[0]));
     restore(&mut sites.lyon, &backup);
-    sites.lyon.deliver(&crate::start::turned(&recorded[0]));
+    sites.lyon.deliver(&crate::start::reversed(&recorded[0]));
     assert_eq!((&sites.lyon.drops[..], &sites.lyon.records), (&[DropReason::Stale][..], &backup.0));
     sites.pass_in_steps(3_000);
     assert_eq!(failures(&sites.lyon), ["IKE_AUTH was not complete"]);

@@ -1,10 +1,10 @@
-//! What a client is told when it cannot be served, and what a forger gets: nothing that costs the peer.
+//! The notifies that refused clients receive, and forged messages, which must not affect the real peer.
 
 use crypto::Secret;
 use crypto::cipher::Cipher;
 use crypto::kex::Group;
 use crypto::prf::Prf;
-use ipsec::client::{Config, End, Event as ClientEvent};
+use ipsec::client::{Config, EndReason, Event as ClientEvent};
 use ipsec::ike::{DropReason, Event};
 use ipsec::policy::*;
 use ipsec::types::Millis;
@@ -16,7 +16,7 @@ use crate::lab::{CLIENT, Lab, aead, client_config, net, policy};
 //= test IK-41
 //= test IK-51
 #[test]
-fn what_a_client_is_told() {
+fn refused_client_receives_matching_notify() {
     let odd = IkeProposal::new(aead(Cipher::ChaCha20Poly1305), Prf::HmacSha512, Group::Modp2048);
     for (what, config, notify, reason) in [
         (
@@ -47,10 +47,11 @@ fn what_a_client_is_told() {
         let mut lab = Lab::new();
         let (mut client, first) = lab.client(config);
         lab.settle(&mut client, first);
-        assert_eq!(client.ended(), Some(End::Refused(notify)), "{what}");
-        assert!(lab.records.is_empty(), "{what}: nothing is committed for a stranger (I11)");
-        let told = |event: &Event| matches!(event, Event::Refused { reason: told, .. } if *told == reason);
-        assert!(lab.events.iter().any(told), "{what}: {:?}", lab.events);
+        assert_eq!(client.ended(), Some(EndReason::Refused(notify)), "{what}");
+        assert!(lab.records.is_empty(), "{what}: nothing is committed for an unauthenticated peer (I11)");
+        let reported =
+            |event: &Event| matches!(event, Event::Refused { reason: reported, .. } if *reported == reason);
+        assert!(lab.events.iter().any(reported), "{what}: {:?}", lab.events);
     }
 }
 
@@ -60,7 +61,7 @@ fn what_a_client_is_told() {
 //= test IK-64
 //= test IK-82
 #[test]
-fn a_refused_child_leaves_the_ike_sa() {
+fn refused_child_keeps_ike_sa() {
     let esp = EspProposal::new(aead(Cipher::ChaCha20Poly1305), None, Some(false));
     let mut no_pool = policy();
     no_pool.pools[0].addresses.clear();
@@ -88,10 +89,10 @@ fn a_refused_child_leaves_the_ike_sa() {
         let mut lab = Lab::with(gateway);
         let (mut client, first) = lab.client(config);
         let reply = lab.deliver(&first[0]);
-        let auth = lab.answer(&mut client, &reply);
+        let auth = lab.client_handle(&mut client, &reply);
         let reply = lab.deliver(&auth[0]);
         let output = client.handle(&reply[0], Millis(lab.now), &mut lab.rng).unwrap();
-        let refused = |event: &ClientEvent| matches!(event, ClientEvent::Refused { notify: told, .. } if *told == notify);
+        let refused = |event: &ClientEvent| matches!(event, ClientEvent::Refused { notify: reported, .. } if *reported == notify);
         assert!(output.events.iter().any(refused), "{what}: {:?}", output.events);
         assert!(lab.only().children.is_empty(), "{what}");
     }
@@ -99,11 +100,11 @@ fn a_refused_child_leaves_the_ike_sa() {
 
 //= test IK-96
 #[test]
-fn a_forged_ike_auth_costs_the_peer_nothing() {
+fn forged_ike_auth_does_not_end_attempt() {
     let mut lab = Lab::new();
     let (mut client, first) = lab.client(client_config("anna"));
     let reply = lab.deliver(&first[0]);
-    let auth = lab.answer(&mut client, &reply);
+    let auth = lab.client_handle(&mut client, &reply);
     let mut forged = auth[0].clone();
     *forged.octets.last_mut().unwrap() ^= 1;
     assert!(lab.deliver(&forged).is_empty());
@@ -114,12 +115,12 @@ fn a_forged_ike_auth_costs_the_peer_nothing() {
 
 //= test IK-51
 #[test]
-fn a_failed_attempt_is_over_and_answered_alike() {
+fn failed_attempt_retransmits_same_refusal() {
     let mut lab = Lab::new();
     let (mut client, first) =
         lab.client(Config { psk: Secret::from(b"another".to_vec()), ..client_config("anna") });
     let reply = lab.deliver(&first[0]);
-    let auth = lab.answer(&mut client, &reply);
+    let auth = lab.client_handle(&mut client, &reply);
     let (once, again) = (lab.deliver(&auth[0]), lab.deliver(&auth[0]));
     assert!(!once.is_empty());
     assert_eq!(once, again);
@@ -128,20 +129,20 @@ fn a_failed_attempt_is_over_and_answered_alike() {
 //= test IK-3
 //= test IK-5
 #[test]
-fn other_versions_and_stray_responses() {
+fn wrong_version_is_answered_and_stray_response_is_not() {
     let mut lab = Lab::new();
     let (_, first) = lab.client(client_config("anna"));
     let mut newer = first[0].clone();
     newer.octets[17] = 0x30;
     let reply = lab.deliver(&newer);
-    assert_eq!(reply.len(), 1, "told which version we speak");
+    assert_eq!(reply.len(), 1, "the reply names the supported version");
     let mut response = first[0].clone();
     response.octets[19] |= 0x20;
     assert!(lab.deliver(&response).is_empty(), "a response is never answered");
 }
 
 #[test]
-fn nobody_is_expected_from_that_address() {
+fn unconfigured_address_gets_no_reply() {
     let mut gateway = policy();
     gateway.connections[0].remote_address = Some("203.0.113.9".parse().unwrap());
     let mut lab = Lab::with(gateway);

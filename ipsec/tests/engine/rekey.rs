@@ -1,9 +1,9 @@
-//! Rekeys of both kinds by both sides, crossing each other, waiting for each other, and by lifetime.
+//! IKE SA and Child SA rekeys by both sides: on command, by lifetime, in collision and in conflict.
 
 use crypto::kex::Group;
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
-use ipsec::ike::Order;
+use ipsec::ike::SaCommand;
 
 use crate::lab::{Lab, client_config, policy};
 
@@ -24,22 +24,22 @@ fn each_side_rekeys_each_kind() {
         let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
         let theirs = client.children()[0].spi_in;
         let started = match round % 4 {
-            0 => lab.ask(&mut client, client::Order::RekeyChild(theirs)),
-            1 => lab.ask(&mut client, client::Order::RekeyIke),
+            0 => lab.client_command(&mut client, client::ClientCommand::RekeyChild(theirs)),
+            1 => lab.client_command(&mut client, client::ClientCommand::RekeyIke),
             2 => {
-                let asked = lab.order(Order::RekeyChild(ike, child));
-                lab.answer(&mut client, &asked)
+                let request = lab.command(SaCommand::RekeyChild(ike, child));
+                lab.client_handle(&mut client, &request)
             }
             _ => {
-                let asked = lab.order(Order::RekeyIke(ike));
-                lab.answer(&mut client, &asked)
+                let request = lab.command(SaCommand::RekeyIke(ike));
+                lab.client_handle(&mut client, &request)
             }
         };
         lab.settle(&mut client, started);
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
         let record = lab.only();
         assert_eq!(record.children.len(), 1, "round {round}");
-        assert_eq!(record.inner_addresses, client.addresses(), "IK-63: the lease goes along");
+        assert_eq!(record.inner_addresses, client.addresses(), "IK-63: the lease is inherited");
         match round % 2 {
             0 => assert!(record.spi == ike && record.children[0].spi_in != child, "round {round}"),
             _ => assert!(record.spi != ike && record.children[0].spi_in == child, "round {round}"),
@@ -49,24 +49,24 @@ fn each_side_rekeys_each_kind() {
 
 //= test IK-70
 #[test]
-fn forward_secrecy_where_policy_asks_for_it() {
+fn child_rekey_uses_configured_pfs_group() {
     let mut gateway = policy();
     gateway.connections[0].children[0].esp[0].group = Some(Group::Curve25519);
     let mut lab = Lab::with(gateway.clone());
     let mut config = client_config("anna");
     config.esp = gateway.connections[0].children[0].esp.clone();
     let mut client = lab.connect(config);
-    assert_eq!(lab.only().children[0].suite.group, None, "IKE_AUTH carries no further key exchange");
+    assert_eq!(lab.only().children[0].suite.group, None, "IKE_AUTH carries no key exchange");
     let record = lab.only();
-    let asked = lab.order(Order::RekeyChild(record.spi, record.children[0].spi_in));
-    let answers = lab.answer(&mut client, &asked);
+    let request = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let answers = lab.client_handle(&mut client, &request);
     lab.settle(&mut client, answers);
     assert_eq!(lab.only().children[0].suite.group, Some(Group::Curve25519));
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
 }
 
-/// Both ask before either hears of it. `ours_first`: whose request arrives first.
-pub fn cross(
+/// Runs two simultaneous requests to completion. `ours_first` delivers the gateway's request first.
+pub fn collide(
     lab: &mut Lab,
     client: &mut Client,
     ours: Vec<Datagram>,
@@ -77,21 +77,21 @@ pub fn cross(
     let mut to_client = Vec::new();
     if ours_first {
         to_gateway.extend(theirs);
-        to_gateway.extend(lab.answer(client, &ours));
+        to_gateway.extend(lab.client_handle(client, &ours));
     } else {
         for datagram in &theirs {
             to_client.extend(lab.deliver(datagram));
         }
         to_client.extend(ours);
-        to_gateway.extend(lab.answer(client, &to_client));
+        to_gateway.extend(lab.client_handle(client, &to_client));
     }
     lab.settle(client, to_gateway);
-    // What a busy side dropped comes again.
+    // Retransmit the messages that a busy side dropped.
     for _ in 0..3 {
         lab.now += 2_000;
         let again = client.timeout(ipsec::types::Millis(lab.now), &mut lab.rng).datagrams;
         let ours = lab.sleep(0);
-        let answers = lab.answer(client, &ours);
+        let answers = lab.client_handle(client, &ours);
         lab.settle(client, again);
         lab.settle(client, answers);
     }
@@ -99,30 +99,30 @@ pub fn cross(
 
 //= test IK-74
 #[test]
-fn crossing_child_rekeys_leave_one_child() {
+fn child_rekey_collision_leaves_one_child() {
     for seed in 0..8 {
         let (mut lab, mut client) = connected();
         lab.rng = crypto::rng::SeededRng::new(seed);
         let record = lab.only();
-        let ours = lab.order(Order::RekeyChild(record.spi, record.children[0].spi_in));
+        let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
         let theirs_spi = client.children()[0].spi_in;
-        let theirs = lab.ask(&mut client, client::Order::RekeyChild(theirs_spi));
-        cross(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
+        let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyChild(theirs_spi));
+        collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
         assert_eq!(lab.only().children.len(), 1, "seed {seed}");
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
     }
 }
 
 //= test IK-75
 #[test]
-fn crossing_ike_rekeys_leave_one_ike_sa() {
+fn ike_rekey_collision_leaves_one_ike_sa() {
     for seed in 0..8 {
         let (mut lab, mut client) = connected();
         lab.rng = crypto::rng::SeededRng::new(seed);
-        let ours = lab.order(Order::RekeyIke(lab.only().spi));
-        let theirs = lab.ask(&mut client, client::Order::RekeyIke);
-        cross(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
-        lab.assert_in_step(&client);
+        let ours = lab.command(SaCommand::RekeyIke(lab.only().spi));
+        let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
+        collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
+        lab.assert_in_sync(&client);
         assert_eq!(lab.only().children.len(), 1, "seed {seed}");
     }
 }
@@ -130,25 +130,25 @@ fn crossing_ike_rekeys_leave_one_ike_sa() {
 //= test IK-76
 //= test IK-77
 #[test]
-fn what_clashes_waits() {
+fn conflicting_rekey_is_refused_temporarily() {
     let (mut lab, mut client) = connected();
     let record = lab.only();
-    // We rekey the child, the peer the IKE SA: it is told to come again later.
-    let ours = lab.order(Order::RekeyChild(record.spi, record.children[0].spi_in));
-    let theirs = lab.ask(&mut client, client::Order::RekeyIke);
+    // We rekey the Child SA while the peer rekeys the IKE SA. The peer gets TEMPORARY_FAILURE.
+    let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let theirs = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
     let refused = lab.deliver(&theirs[0]);
     assert_eq!(lab.only().spi, record.spi);
-    let mut answers = lab.answer(&mut client, &refused);
-    answers.extend(lab.answer(&mut client, &ours));
+    let mut answers = lab.client_handle(&mut client, &refused);
+    answers.extend(lab.client_handle(&mut client, &ours));
     lab.settle(&mut client, answers);
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
     assert_ne!(lab.only().children[0].spi_in, record.children[0].spi_in);
 }
 
 //= test IK-72
 //= test IK-81
 #[test]
-fn lifetimes_rekey_by_themselves() {
+fn lifetimes_trigger_rekeys() {
     let mut gateway = policy();
     gateway.connections[0].rekey_ms = 3_600_000;
     gateway.connections[0].children[0].rekey_after_ms = 600_000;
@@ -158,66 +158,80 @@ fn lifetimes_rekey_by_themselves() {
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
     let mut children = vec![child];
     for _ in 0..80 {
-        let asked = lab.sleep(60_000);
-        let answers = lab.answer(&mut client, &asked);
+        let request = lab.sleep(60_000);
+        let answers = lab.client_handle(&mut client, &request);
         lab.settle(&mut client, answers);
         children.push(lab.only().children[0].spi_in);
     }
     children.dedup();
     assert!((8..=10).contains(&children.len()), "80 minutes, a child lives 10 to 10.5: {}", children.len());
     assert_ne!(lab.only().spi, ike);
-    assert_eq!(lab.only().suite.group, Group::Curve25519, "the group that the peer has shown to have");
-    lab.assert_in_step(&client);
+    assert_eq!(lab.only().suite.group, Group::Curve25519, "the rekey keeps the negotiated group");
+    lab.assert_in_sync(&client);
 }
 
-/// The peer has answered our rekey and then deleted the old child; its Delete overtakes its answer.
+/// The peer answers our rekey and then deletes the old Child SA. Its Delete overtakes its response.
 #[test]
 fn a_rekey_whose_child_is_gone_ends_with_no_child() {
     let (mut lab, mut client) = connected();
     let record = lab.only();
-    let ours = lab.order(Order::RekeyChild(record.spi, record.children[0].spi_in));
-    let late_answer = lab.answer(&mut client, &ours);
+    let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
+    let late_answer = lab.client_handle(&mut client, &ours);
     let old = client.children()[0].spi_in;
-    let delete = lab.ask(&mut client, client::Order::DeleteChild(old));
+    let delete = lab.client_command(&mut client, client::ClientCommand::DeleteChild(old));
     lab.settle(&mut client, delete);
     assert!(lab.only().children.is_empty());
     lab.settle(&mut client, late_answer);
-    assert!(lab.only().children.is_empty() && client.children().is_empty(), "the new one goes too");
+    assert!(
+        lab.only().children.is_empty() && client.children().is_empty(),
+        "the new Child SA is deleted too"
+    );
     assert_eq!(lab.only().spi, record.spi, "the IKE SA stays");
 }
 
-/// Our request for a new IKE SA is under way when somebody wants the client to go, or its child to be rekeyed.
+/// A terminate or Child SA rekey command arrives while our IKE SA rekey is outstanding.
 #[test]
-fn what_is_wanted_during_a_rekey_is_done_with_the_new_ike_sa() {
-    for peer_asks in [false, true] {
+fn command_during_rekey_applies_to_new_ike_sa() {
+    for peer_rekeys in [false, true] {
         let (mut lab, mut client) = connected();
         let old = lab.only();
-        let asked = lab.order(Order::RekeyIke(old.spi));
-        assert!(lab.order(Order::RekeyChild(old.spi, old.children[0].spi_in)).is_empty(), "one at a time");
-        let crossing = if peer_asks { lab.ask(&mut client, client::Order::RekeyIke) } else { Vec::new() };
-        cross(&mut lab, &mut client, asked, crossing, true);
+        let request = lab.command(SaCommand::RekeyIke(old.spi));
+        assert!(
+            lab.command(SaCommand::RekeyChild(old.spi, old.children[0].spi_in)).is_empty(),
+            "one at a time"
+        );
+        let crossing = if peer_rekeys {
+            lab.client_command(&mut client, client::ClientCommand::RekeyIke)
+        } else {
+            Vec::new()
+        };
+        collide(&mut lab, &mut client, request, crossing, true);
         assert_ne!(lab.only().spi, old.spi);
-        assert_ne!(lab.only().children[0].spi_in, old.children[0].spi_in, "crossed: {peer_asks}");
+        assert_ne!(lab.only().children[0].spi_in, old.children[0].spi_in, "crossed: {peer_rekeys}");
 
-        let asked = lab.order(Order::RekeyIke(lab.only().spi));
-        assert!(lab.order(Order::Terminate(lab.only().spi)).is_empty());
-        let crossing = if peer_asks { lab.ask(&mut client, client::Order::RekeyIke) } else { Vec::new() };
-        cross(&mut lab, &mut client, asked, crossing, true);
-        assert!(lab.records.is_empty(), "crossed: {peer_asks}; {:?}", lab.records);
+        let request = lab.command(SaCommand::RekeyIke(lab.only().spi));
+        assert!(lab.command(SaCommand::Terminate(lab.only().spi)).is_empty());
+        let crossing = if peer_rekeys {
+            lab.client_command(&mut client, client::ClientCommand::RekeyIke)
+        } else {
+            Vec::new()
+        };
+        collide(&mut lab, &mut client, request, crossing, true);
+        assert!(lab.records.is_empty(), "crossed: {peer_rekeys}; {:?}", lab.records);
     }
 }
 
-/// An order for an IKE SA of which the engine has not heard yet, and for one that has been replaced.
+/// A command that names a replaced IKE SA applies to its successor.
 #[test]
-fn an_order_finds_its_ike_sa_whatever_the_engine_has_heard() {
+fn command_for_replaced_sa_reaches_successor() {
     let (mut lab, mut client) = connected();
     let old = lab.only();
-    let rekey = lab.ask(&mut client, client::Order::RekeyIke);
+    let rekey = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
     let answers = lab.deliver(&rekey[0]);
-    let delete = lab.answer(&mut client, &answers);
+    let delete = lab.client_handle(&mut client, &answers);
     assert_ne!(lab.only().spi, old.spi);
-    let ours = lab.order(Order::Terminate(old.spi));
-    let answers = lab.answer(&mut client, &ours);
+    let ours = lab.command(SaCommand::Terminate(old.spi));
+    let answers = lab.client_handle(&mut client, &ours);
     lab.settle(&mut client, delete);
     lab.settle(&mut client, answers);
     assert!(lab.records.is_empty(), "{:?}", lab.records);

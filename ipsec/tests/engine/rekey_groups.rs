@@ -1,11 +1,11 @@
-//! Requests of ours to a peer that wants another key exchange group (RFC 7296, 1.3), and the report of failed rekeys.
+//! Our requests to a peer that requires another key exchange group (RFC 7296, 1.3), and the reporting of failed rekeys.
 
 use crypto::cipher::Cipher;
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Event, ExchangeResult, Order, RekeyFailure};
+use ipsec::ike::{Event, ExchangeResult, RekeyFailure, SaCommand};
 use ipsec::limits::{KE_RETRIES_MAX, TEMPORARY_FAILURE_WAIT_MS};
 use ipsec::policy::{Child, EspProposal, Gateway, IkeProposal, Selector, Start, suites};
 use ipsec::wire::{ExchangeType, GroupId, Header, Notify, NotifyType, Payloads, TransformType};
@@ -18,28 +18,29 @@ fn gcm(group: Option<Group>) -> EspProposal {
     EspProposal::new(aead(Cipher::AesGcm256), group, Some(false))
 }
 
-/// A gateway with the default ESP suites, and a client whose IKE SA uses Curve25519 and whose children require `group`.
+/// Connects a client whose IKE SA uses Curve25519 and whose Child SAs require `group`, to a gateway with the default
+/// ESP suites.
 fn connected(group: Group) -> (Lab, Client) {
     let mut gateway = policy();
     gateway.connections[0].children[0].esp = suites::modern_esp();
     let mut lab = Lab::with(gateway);
     let mut config = client_config("anna");
-    (config.esp, config.dialect.insists) = (vec![gcm(Some(group))], true);
+    (config.esp, config.dialect.requires_pfs) = (vec![gcm(Some(group))], true);
     let client = lab.connect(config);
     (lab, client)
 }
 
-fn child_rekey(lab: &Lab) -> Order {
-    Order::RekeyChild(lab.only().spi, lab.only().children[0].spi_in)
+fn child_rekey(lab: &Lab) -> SaCommand {
+    SaCommand::RekeyChild(lab.only().spi, lab.only().children[0].spi_in)
 }
 
-fn ike_rekey(lab: &Lab) -> Order {
-    Order::RekeyIke(lab.only().spi)
+fn ike_rekey(lab: &Lab) -> SaCommand {
+    SaCommand::RekeyIke(lab.only().spi)
 }
 
-fn run(lab: &mut Lab, client: &mut Client, order: fn(&Lab) -> Order) {
-    let request = lab.order(order(lab));
-    let answer = lab.answer(client, &request);
+fn run(lab: &mut Lab, client: &mut Client, command: fn(&Lab) -> SaCommand) {
+    let request = lab.command(command(lab));
+    let answer = lab.client_handle(client, &request);
     lab.settle(client, answer);
 }
 
@@ -62,7 +63,7 @@ fn refusals(lab: &Lab) -> usize {
     lab.events.iter().filter(refused).count()
 }
 
-/// Each reported failure, and whether it is of a child.
+/// Returns each reported failure, and whether it concerns a Child SA.
 fn failures(lab: &Lab) -> Vec<(bool, RekeyFailure)> {
     let failure = |event: &Event| match event {
         Event::RekeyFailed { child, failure, .. } => Some((child.is_some(), *failure)),
@@ -80,7 +81,7 @@ fn child_rekey_reaches_every_accepted_group() {
         for round in 0..3 {
             let old = lab.only().children[0].spi_in;
             run(&mut lab, &mut client, child_rekey);
-            lab.assert_in_step(&client);
+            lab.assert_in_sync(&client);
             let child = lab.only().children[0].clone();
             assert!(child.spi_in != old && child.suite.group == Some(group), "{group:?}, round {round}");
             assert_eq!(refusals(&lab), expected, "{group:?}: only the first rekey is refused");
@@ -96,24 +97,24 @@ fn child_rekey_reaches_every_accepted_group() {
 fn new_owner_continues_at_each_step_of_the_group_negotiation() {
     for step in 1..3 {
         let (mut lab, mut client) = connected(Group::Ecp256);
-        let mut request = lab.order(child_rekey(&lab));
+        let mut request = lab.command(child_rekey(&lab));
         for _ in 0..step {
-            let answer = lab.answer(&mut client, &request);
+            let answer = lab.client_handle(&mut client, &request);
             assert!(lab.deliver(&answer[0]).is_empty());
             request = lab.sleep(0);
         }
         lab.take_over();
-        let answer = lab.answer(&mut client, &request);
+        let answer = lab.client_handle(&mut client, &request);
         lab.settle(&mut client, answer);
         assert_eq!(lab.only().children[0].suite.group, Some(Group::Ecp256), "step {step}");
-        lab.assert_in_step(&client);
+        lab.assert_in_sync(&client);
     }
 }
 
 #[test]
 fn offer_with_all_groups_needs_no_fragments_and_has_no_legacy_group() {
     let (mut lab, client) = connected(Group::Ecp256);
-    let first = lab.order(child_rekey(&lab));
+    let first = lab.command(child_rekey(&lab));
     let second = refuse(&mut lab, &client, &first, Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN));
     assert!(second.len() == 1 && second[0].octets.len() < 1_200, "{} octets", second[0].octets.len());
     let request = liar::open(&client, &second[0]);
@@ -131,14 +132,14 @@ fn offer_with_all_groups_needs_no_fragments_and_has_no_legacy_group() {
 #[test]
 fn group_outside_the_offer_is_reported_and_not_followed() {
     let legacy = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha256, Group::Modp1024);
-    for (order, of_child, group) in [
-        (child_rekey as fn(&Lab) -> Order, true, Group::Modp1024),
+    for (command, of_child, group) in [
+        (child_rekey as fn(&Lab) -> SaCommand, true, Group::Modp1024),
         (ike_rekey, false, Group::Modp1024),
         (ike_rekey, false, Group::Ecp384),
     ] {
         let (mut lab, client) = connected(Group::Ecp256);
         lab.gateway.connections[0].ike.push(legacy);
-        let request = lab.order(order(&lab));
+        let request = lab.command(command(&lab));
         assert!(refuse(&mut lab, &client, &request, invalid_ke(group)).is_empty(), "{group:?}");
         assert_eq!(failures(&lab), [(of_child, RekeyFailure::RefusedByPeer(NotifyType::INVALID_KE_PAYLOAD))]);
         assert_eq!(lab.sleep(TEMPORARY_FAILURE_WAIT_MS).len(), 1, "the rekey is tried again later");
@@ -147,9 +148,9 @@ fn group_outside_the_offer_is_reported_and_not_followed() {
 
 #[test]
 fn peer_that_alternates_groups_causes_a_bounded_number_of_requests() {
-    for order in [child_rekey, ike_rekey] {
+    for command in [child_rekey, ike_rekey] {
         let (mut lab, client) = connected(Group::Ecp256);
-        let mut request = lab.order(order(&lab));
+        let mut request = lab.command(command(&lab));
         for group in
             [Group::Ecp256, Group::Curve25519].into_iter().cycle().take(usize::from(KE_RETRIES_MAX) + 1)
         {
@@ -163,7 +164,7 @@ fn peer_that_alternates_groups_causes_a_bounded_number_of_requests() {
 #[test]
 fn ike_rekey_follows_invalid_ke_payload() {
     let (mut lab, client) = connected(Group::Ecp256);
-    let first = lab.order(ike_rekey(&lab));
+    let first = lab.command(ike_rekey(&lab));
     let second = refuse(&mut lab, &client, &first, invalid_ke(Group::Ecp256));
     assert_eq!(liar::open(&client, &second[0]).ke().unwrap().group.group(), Some(Group::Ecp256));
     assert_eq!(failures(&lab), []);
@@ -175,7 +176,7 @@ fn ike_rekey_leaves_a_group_that_the_configuration_has_dropped() {
     lab.gateway.connections[0].ike.retain(|suite| suite.group == Group::Ecp256);
     run(&mut lab, &mut client, ike_rekey);
     assert_eq!((lab.only().suite.group, refusals(&lab)), (Group::Ecp256, 0));
-    lab.assert_in_step(&client);
+    lab.assert_in_sync(&client);
 }
 
 #[test]
@@ -188,23 +189,23 @@ fn failed_rekeys_are_reported_in_both_roles() {
     lab.events.clear();
     lab.gateway.connections[0].children[0].esp = suites::legacy_esp();
     lab.gateway.connections[0].ike.clear();
-    assert!(lab.order(child_rekey(&lab)).is_empty() && lab.order(ike_rekey(&lab)).is_empty());
+    assert!(lab.command(child_rekey(&lab)).is_empty() && lab.command(ike_rekey(&lab)).is_empty());
     assert_eq!(failures(&lab), [(true, RekeyFailure::NoProposal), (false, RekeyFailure::NoProposal)]);
 
     lab.events.clear();
     let theirs = client.children()[0].spi_in;
-    for order in [client::Order::RekeyChild(theirs), client::Order::RekeyIke] {
-        let request = lab.ask(&mut client, order);
+    for command in [client::ClientCommand::RekeyChild(theirs), client::ClientCommand::RekeyIke] {
+        let request = lab.client_command(&mut client, command);
         lab.settle(&mut client, request);
     }
     let refused = RekeyFailure::RefusedByUs(no_proposal);
     assert_eq!(failures(&lab), [(true, refused), (false, refused)]);
 }
 
-/// The peer requires ECP-256 for a second child. That must not change how we rekey the first, which has no PFS.
+/// The peer requires ECP-256 for a second Child SA. That must not change how we rekey the first, which has no PFS.
 //= test IK-70
 #[test]
-fn further_child_follows_invalid_ke_payload_and_leaves_other_children_alone() {
+fn additional_child_follows_invalid_ke_without_affecting_others() {
     let add = |gateway: &mut Gateway, local: &str, remote: &str, esp: Vec<EspProposal>| {
         let children = &mut gateway.connections[0].children;
         let (local_ts, remote_ts) =
@@ -222,8 +223,8 @@ fn further_child_follows_invalid_ke_payload_and_leaves_other_children_alone() {
     sites.pass_in_steps(1_000);
     assert_eq!((groups(&sites), sites.failures()), (vec![None, Some(Group::Ecp256)], vec![]));
 
-    let order = child_rekey(&sites.lyon);
-    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.order(order, ctx)));
+    let command = child_rekey(&sites.lyon);
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
     sites.pass(0);
     sites.assert_one();
     assert_eq!(groups(&sites), [Some(Group::Ecp256), None]);

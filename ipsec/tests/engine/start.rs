@@ -1,4 +1,4 @@
-//! Connections that we begin. Both sides are the engine: two gateways that call each other, one of them or both at once.
+//! The initiator role. Both sides are engines: one gateway initiates, or both do at once.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,29 +7,29 @@ use crypto::cipher::{Cipher, SealKey};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Caller, Event, Order};
+use ipsec::ike::{Event, SaCommand, StartTrigger};
 use ipsec::limits;
 use ipsec::policy::*;
 use ipsec::record::{Phase, Side};
 use ipsec::types::*;
 use ipsec::wire::{Header, Message, Notify, NotifyType, Payloads};
 
-use crate::authority::{Authority, Key};
+use crate::ca::{Ca, Key};
 use crate::certificates::{credential, trusting};
 use crate::lab::{Lab, aead, client_config, net, policy};
 
 const NAME: &str = "branch";
 const LYON: &str = "192.0.2.1";
 const PARIS: &str = "198.51.100.40";
-/// What the address of Lyon becomes on the way, where there is a NAT.
+/// The address to which the NAT, if enabled, translates Lyon's address.
 const OUTSIDE: &str = "203.0.113.9";
 
-/// Two clusters with a network behind each, and what is between them.
+/// Two clusters, each with a protected network, and the link between them.
 pub struct Sites {
     pub lyon: Lab,
     pub paris: Lab,
     nat: bool,
-    /// Nothing arrives.
+    /// Drops all datagrams.
     cut: bool,
 }
 
@@ -63,7 +63,7 @@ impl Sites {
         Sites { lyon, paris, nat: false, cut: false }
     }
 
-    /// Time passes, and messages go to and fro until both are silent.
+    /// Advances the time, and exchanges messages until both sides are idle.
     pub fn pass(&mut self, millis: u64) {
         let mut to_paris = self.lyon.sleep(millis);
         let mut to_lyon = self.paris.sleep(millis);
@@ -73,18 +73,18 @@ impl Sites {
             }
             let (for_paris, for_lyon) = (std::mem::take(&mut to_paris), std::mem::take(&mut to_lyon));
             for datagram in for_paris {
-                to_lyon.extend(self.paris.deliver(&turned(&self.translated(datagram))));
+                to_lyon.extend(self.paris.deliver(&reversed(&self.translated(datagram))));
             }
             for datagram in for_lyon {
-                to_paris.extend(self.lyon.deliver(&turned(&self.translated(datagram))));
+                to_paris.extend(self.lyon.deliver(&reversed(&self.translated(datagram))));
             }
             to_paris.extend(self.lyon.sleep(0));
             to_lyon.extend(self.paris.sleep(0));
         }
-        panic!("they never come to rest");
+        panic!("the exchange does not terminate");
     }
 
-    /// In steps, so that all that becomes due is seen in its time.
+    /// Advances the time in small steps, so that each timer fires on time.
     pub fn pass_in_steps(&mut self, millis: u64) {
         (0..millis / 500).for_each(|_| self.pass(500));
     }
@@ -99,9 +99,9 @@ impl Sites {
         Datagram::new(change(datagram.local), change(datagram.peer), datagram.octets)
     }
 
-    /// One IKE SA with the same children and keys on both sides, and nothing else.
+    /// Asserts that both sides have exactly one IKE SA, with the same Child SAs and keys.
     pub fn assert_one(&self) {
-        assert_eq!((self.lyon.records.len(), self.paris.records.len()), (1, 1), "no residue");
+        assert_eq!((self.lyon.records.len(), self.paris.records.len()), (1, 1), "no leftover records");
         let (ours, theirs) = (self.lyon.only(), self.paris.only());
         assert_eq!((ours.spis(), &ours.keys), (theirs.spis(), &theirs.keys));
         assert_eq!(ours.initiator, theirs.initiator.other());
@@ -125,15 +125,15 @@ impl Sites {
     }
 }
 
-/// A lab gives what it sends as the other side gets it, and takes what the other side has sent.
-pub fn turned(datagram: &Datagram) -> Datagram {
+/// Swaps the addresses. `Lab` returns datagrams as the receiver sees them, but takes them as the sender sees them.
+pub fn reversed(datagram: &Datagram) -> Datagram {
     Datagram::new(datagram.peer, datagram.local, datagram.octets.clone())
 }
 
 //= test IK-42
 //= test CL-45
 #[test]
-fn a_connection_comes_up_by_itself_and_lives_on() {
+fn start_always_connects_and_rekeys() {
     let mut sites = Sites::new(Start::Always, Start::None);
     sites.pass(0);
     sites.assert_one();
@@ -141,19 +141,24 @@ fn a_connection_comes_up_by_itself_and_lives_on() {
     assert_eq!((record.initiator, record.segment()), (Side::Us, Segment::of_connection(NAME)));
     assert_eq!(record.children[0].spi_in.segment(), record.segment());
     assert!(sites.lyon.events.iter().any(|event| matches!(event, Event::Up { initiator: Side::Us, .. })));
-    for order in [Order::RekeyIke(record.spi), Order::RekeyChild(record.spi, record.children[0].spi_in)] {
+    for command in
+        [SaCommand::RekeyIke(record.spi), SaCommand::RekeyChild(record.spi, record.children[0].spi_in)]
+    {
         let spi = sites.lyon.only().spi;
-        let order =
-            if let Order::RekeyChild(_, child) = order { Order::RekeyChild(spi, child) } else { order };
-        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.order(order, ctx)));
+        let command = if let SaCommand::RekeyChild(_, child) = command {
+            SaCommand::RekeyChild(spi, child)
+        } else {
+            command
+        };
+        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
         sites.pass(0);
         sites.assert_one();
     }
     let theirs = sites.paris.only().spi;
-    assert!(sites.paris.engine(|endpoint, ctx| endpoint.order(Order::RekeyIke(theirs), ctx)));
+    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(SaCommand::RekeyIke(theirs), ctx)));
     sites.pass(0);
     sites.assert_one();
-    // Silence is asked about, and nothing else happens.
+    // An idle tunnel causes only liveness checks.
     sites.pass_in_steps(60_000);
     sites.assert_one();
 }
@@ -162,9 +167,9 @@ fn a_connection_comes_up_by_itself_and_lives_on() {
 //= test IK-53
 //= test IK-106
 #[test]
-fn by_certificate_in_fragments() {
-    let root = Authority::root("Corp");
-    let middle = root.below("Sites", |_| {});
+fn initiator_authenticates_with_fragmented_certificates() {
+    let root = Ca::root("Corp");
+    let middle = root.intermediate("Sites", |_| {});
     let with_certificates = |lyon: &mut Gateway, paris: &mut Gateway| {
         for (gateway, name) in [(lyon, "lyon"), (paris, "paris")] {
             let mut own = middle.issue(name, &[name], Key::Rsa);
@@ -178,23 +183,24 @@ fn by_certificate_in_fragments() {
     sites.assert_one();
     assert!(sites.lyon.sent.len() > 2, "IKE_AUTH is longer than a packet");
 
-    // Paris proves itself by a key, and Lyon wants a certificate.
+    // Paris authenticates with a pre-shared key, but Lyon requires a certificate.
     let by_key = |lyon: &mut Gateway, paris: &mut Gateway| {
         with_certificates(lyon, paris);
         paris.connections[0].local_auth = Auth::Psk;
     };
     let mut sites = Sites::with(Start::Always, Start::None, by_key);
     sites.pass(0);
-    assert_eq!(sites.failures(), [("another authentication method than configured", None)]);
-    assert!(sites.lyon.records.is_empty() && sites.paris.records.is_empty(), "both know that it is over");
+    assert_eq!(sites.failures(), [("the authentication method does not match the configuration", None)]);
+    assert!(sites.lyon.records.is_empty() && sites.paris.records.is_empty(), "both sides removed the SA");
 }
 
-/// Whoever has a certificate and a name that fits, also when both call at once; whose name does not fit is somebody else.
+/// With certificates, any responder that matches `remote.id` is accepted, even if both sides initiate. Others are
+/// refused.
 //= test IK-42
 //= test CL-46
 #[test]
-fn by_certificate_anybody_who_is_allowed_may_answer() {
-    let root = Authority::root("Corp");
+fn wildcard_remote_id_accepts_matching_responder() {
+    let root = Ca::root("Corp");
     let with_pattern = |pattern: &'static str| {
         let root = &root;
         move |lyon: &mut Gateway, paris: &mut Gateway| {
@@ -213,23 +219,23 @@ fn by_certificate_anybody_who_is_allowed_may_answer() {
         sites.assert_one();
         assert_eq!(sites.lyon.only().peer_id, Identity::parse("paris.example.org"));
         assert_eq!(sites.paris.only().peer_id, Identity::parse("lyon.example.org"));
-        let stays = sites.lyon.only().spi;
+        let survivor = sites.lyon.only().spi;
         sites.pass_in_steps(30_000);
-        assert_eq!(sites.lyon.only().spi, stays);
+        assert_eq!(sites.lyon.only().spi, survivor);
     }
     let mut sites = Sites::with(Start::Always, Start::None, with_pattern("l*.example.org"));
     sites.pass(0);
-    assert_eq!(sites.failures(), [("somebody else has answered", None)]);
+    assert_eq!(sites.failures(), [("the responder's identity does not match remote.id", None)]);
 
     let mut by_key = Sites::new(Start::Always, Start::None).lyon.gateway.clone();
     by_key.connections[0].remote_id = IdPattern("*".into());
-    assert!(by_key.connections[0].callee().is_err(), "there is no telling which key");
+    assert!(by_key.connections[0].initiation_target().is_err(), "a wildcard selects no pre-shared key");
 }
 
 //= test IK-21
 //= test IK-23
 #[test]
-fn cookies_and_other_groups_are_gone_along_with() {
+fn initiator_retries_with_cookie_and_group() {
     let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha256, Group::Ecp384);
     let mut sites =
         Sites::with(Start::Always, Start::None, |lyon, _| lyon.connections[0].ike.insert(0, other));
@@ -247,7 +253,7 @@ fn cookies_and_other_groups_are_gone_along_with() {
 
 //= test IK-28
 #[test]
-fn behind_a_nat_both_go_on_at_port_4500() {
+fn initiator_behind_nat_switches_to_port_4500() {
     let mut sites = Sites::with(Start::Always, Start::None, |_, paris| {
         paris.connections[0].remote_address = Some(OUTSIDE.parse().unwrap());
     });
@@ -262,9 +268,9 @@ fn behind_a_nat_both_go_on_at_port_4500() {
     assert!(!direct.lyon.only().path.encapsulates() && direct.lyon.only().path.local.port() == 500);
 }
 
-/// The waits grow, and no two attempts leave anything behind.
+/// The delays grow, and failed attempts leave no records.
 #[test]
-fn who_is_refused_tries_again_later_and_later() {
+fn refused_initiator_backs_off() {
     let wrong = Secret::from(b"not the shared secret".to_vec());
     let mut sites = Sites::with(Start::Always, Start::None, |_, paris| paris.secrets[0].psk = wrong);
     let mut attempts = Vec::new();
@@ -274,14 +280,14 @@ fn who_is_refused_tries_again_later_and_later() {
             attempts.push(sites.lyon.now);
         }
     }
-    let refused = ("the peer refuses IKE_AUTH", Some(NotifyType::AUTHENTICATION_FAILED));
+    let refused = ("the peer refused IKE_AUTH", Some(NotifyType::AUTHENTICATION_FAILED));
     assert!(sites.failures().iter().all(|failure| *failure == refused), "{:?}", sites.failures());
     let waits: Vec<u64> = attempts.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!((5..9).contains(&waits.len()) && waits[..5].is_sorted(), "{waits:?}");
     assert!(waits.iter().all(|wait| *wait <= limits::START_WAIT_MS_MAX + 250));
     assert!(sites.lyon.records.is_empty() && sites.paris.records.is_empty());
 
-    // A configuration that mends it counts at once.
+    // A configuration change resets the backoff.
     sites.paris.gateway.secrets = policy().secrets;
     sites.lyon.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
     sites.pass(0);
@@ -289,11 +295,11 @@ fn who_is_refused_tries_again_later_and_later() {
 }
 
 #[test]
-fn nothing_in_common_or_nobody_there() {
+fn no_proposal_and_timeout_are_reported() {
     let other = IkeProposal::new(aead(Cipher::AesGcm256), Prf::HmacSha512, Group::Ecp384);
     let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| lyon.connections[0].ike = vec![other]);
     sites.pass(0);
-    let refused = ("the peer refuses IKE_SA_INIT", Some(NotifyType::NO_PROPOSAL_CHOSEN));
+    let refused = ("the peer refused IKE_SA_INIT", Some(NotifyType::NO_PROPOSAL_CHOSEN));
     assert_eq!(sites.failures(), [refused]);
 
     let mut sites = Sites::new(Start::Always, Start::None);
@@ -305,29 +311,29 @@ fn nothing_in_common_or_nobody_there() {
     sites.assert_one();
 }
 
-/// Each moment at which the owner can be gone: after IKE_SA_INIT has left, with IKE_AUTH committed but not sent, and with it
-/// sent and answered in vain. A request that left is repeated as it was.
+/// The owner fails after sending IKE_SA_INIT, before committing IKE_AUTH, after committing it, and after the peer has
+/// answered it. A committed request is retransmitted unchanged.
 //= test CL-47
 #[test]
-fn the_next_owner_makes_one_sa_of_it() {
+fn takeover_during_initiation_yields_one_sa() {
     for moment in 0..4 {
         let mut sites = Sites::new(Start::Always, Start::None);
         let first = sites.lyon.sleep(0);
-        let answer = sites.paris.deliver(&turned(&first[0]));
-        let mut asked = Vec::new();
+        let answer = sites.paris.deliver(&reversed(&first[0]));
+        let mut request = Vec::new();
         match moment {
             0 => {}
             1 => {
                 // Decided, and lost before it was committed.
                 sites.lyon.hold = true;
-                assert!(sites.lyon.deliver(&turned(&answer[0])).is_empty());
+                assert!(sites.lyon.deliver(&reversed(&answer[0])).is_empty());
                 sites.lyon.hold = false;
             }
             _ => {
-                asked = sites.lyon.deliver(&turned(&answer[0]));
+                request = sites.lyon.deliver(&reversed(&answer[0]));
                 assert_eq!(sites.lyon.records.values().next().unwrap().phase, Phase::Connecting);
                 if moment == 3 {
-                    sites.paris.deliver(&turned(&asked[0]));
+                    sites.paris.deliver(&reversed(&request[0]));
                     assert_eq!(sites.paris.records.len(), 1);
                 }
             }
@@ -335,91 +341,91 @@ fn the_next_owner_makes_one_sa_of_it() {
         sites.lyon.take_over();
         if moment > 1 {
             let again = sites.lyon.sleep(limits::RETRANSMIT_FIRST_MS);
-            assert_eq!(again, asked, "the same octets");
-            let proof = sites.paris.deliver(&turned(&again[0]));
-            sites.lyon.deliver(&turned(&proof[0]));
+            assert_eq!(again, request, "the same octets");
+            let auth_response = sites.paris.deliver(&reversed(&again[0]));
+            sites.lyon.deliver(&reversed(&auth_response[0]));
         }
         sites.pass_in_steps(5_000);
         sites.assert_one();
     }
 }
 
-/// Both rules are needed: neither side takes the call of the other for a new connection, and both end the same one.
+/// Checks both rules: neither side treats the other's IKE SA as a reconnection, and both delete the same one.
 //= test CL-46
 #[test]
-fn of_two_calls_that_cross_one_stays() {
+fn simultaneous_initiation_leaves_one_sa() {
     for late in [false, true] {
         let mut sites = Sites::new(Start::Always, Start::Always);
         if late {
-            // Lyon is up when the call of Paris, which knew nothing of that, goes on.
+            // Lyon's IKE SA is established before the IKE_AUTH that Paris built earlier arrives.
             let theirs = sites.paris.sleep(0);
-            let answer = sites.lyon.deliver(&turned(&theirs[0]));
-            let asked = sites.paris.deliver(&turned(&answer[0]));
+            let answer = sites.lyon.deliver(&reversed(&theirs[0]));
+            let request = sites.paris.deliver(&reversed(&answer[0]));
             let ours = sites.lyon.sleep(0);
-            let answer = sites.paris.deliver(&turned(&ours[0]));
-            let auth = sites.lyon.deliver(&turned(&answer[0]));
-            let proof = sites.paris.deliver(&turned(&auth[0]));
-            sites.lyon.deliver(&turned(&proof[0]));
-            let proof = sites.lyon.deliver(&turned(&asked[0]));
-            sites.paris.deliver(&turned(&proof[0]));
-            assert_eq!((sites.lyon.records.len(), sites.paris.records.len()), (2, 2), "they have crossed");
+            let answer = sites.paris.deliver(&reversed(&ours[0]));
+            let auth = sites.lyon.deliver(&reversed(&answer[0]));
+            let auth_response = sites.paris.deliver(&reversed(&auth[0]));
+            sites.lyon.deliver(&reversed(&auth_response[0]));
+            let auth_response = sites.lyon.deliver(&reversed(&request[0]));
+            sites.paris.deliver(&reversed(&auth_response[0]));
+            assert_eq!((sites.lyon.records.len(), sites.paris.records.len()), (2, 2), "both IKE SAs exist");
         }
         sites.pass_in_steps(5_000);
         sites.assert_one();
-        let stays = sites.lyon.only().spi;
+        let survivor = sites.lyon.only().spi;
         sites.pass_in_steps(30_000);
         sites.assert_one();
-        assert_eq!(sites.lyon.only().spi, stays, "and it stays");
+        assert_eq!(sites.lyon.only().spi, survivor, "the surviving SA is stable");
     }
 }
 
 #[test]
-fn what_has_ended_comes_back() {
+fn closed_connection_restarts_by_start_policy() {
     for start in [Start::Always, Start::Trap, Start::None] {
         let mut sites = Sites::new(start, Start::None);
-        let begin = |sites: &mut Sites| {
-            assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, Caller::Packet, ctx)));
+        let initiate = |sites: &mut Sites| {
+            assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, StartTrigger::Packet, ctx)));
             sites.pass(0);
         };
         sites.pass_in_steps(3_000);
         assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");
-        begin(&mut sites);
+        initiate(&mut sites);
         sites.assert_one();
-        sites.pass_in_steps(limits::START_SETTLED_MS);
+        sites.pass_in_steps(limits::START_STABLE_MS);
         let ended = sites.paris.only().spi;
-        assert!(sites.paris.engine(|endpoint, ctx| endpoint.order(Order::Terminate(ended), ctx)));
+        assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(ended), ctx)));
         sites.pass(0);
         assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");
         if start != Start::Always {
             sites.pass_in_steps(3_000);
-            assert!(sites.lyon.records.is_empty(), "{start:?}: nobody wants it");
-            begin(&mut sites);
+            assert!(sites.lyon.records.is_empty(), "{start:?}: not initiated without a trigger");
+            initiate(&mut sites);
         }
         sites.assert_one();
         assert_ne!(sites.paris.only().spi, ended);
     }
 }
 
-/// A packet does not hurry what has just failed; an administrator does.
+/// A packet does not bypass the backoff after a failure; an administrator's request does.
 #[test]
 fn packets_wait_after_a_failure() {
     let wrong = Secret::from(b"not the shared secret".to_vec());
     let mut sites = Sites::with(Start::Trap, Start::None, |_, paris| paris.secrets[0].psk = wrong);
-    let mut begin = |after_ms, caller, failures| {
+    let mut initiate = |after_ms, trigger, failures| {
         sites.pass_in_steps(after_ms);
-        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, caller, ctx)));
+        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, trigger, ctx)));
         sites.pass(0);
-        assert_eq!(sites.failures().len(), failures, "{caller:?}");
+        assert_eq!(sites.failures().len(), failures, "{trigger:?}");
     };
-    begin(0, Caller::Packet, 1);
-    begin(0, Caller::Packet, 1);
-    begin(0, Caller::Administrator, 2);
-    begin(500, Caller::Packet, 2);
-    begin(10_000, Caller::Packet, 3);
-    assert!(!sites.lyon.engine(|endpoint, ctx| endpoint.start("lille", Caller::Administrator, ctx)));
+    initiate(0, StartTrigger::Packet, 1);
+    initiate(0, StartTrigger::Packet, 1);
+    initiate(0, StartTrigger::Administrator, 2);
+    initiate(500, StartTrigger::Packet, 2);
+    initiate(10_000, StartTrigger::Packet, 3);
+    assert!(!sites.lyon.engine(|endpoint, ctx| endpoint.start("lille", StartTrigger::Administrator, ctx)));
 }
 
-/// IKE_AUTH makes the first child, and the others follow; also one that the peer has ended alone.
+/// IKE_AUTH creates the first Child SA and the others follow. One that the peer deletes is created again.
 #[test]
 fn every_child_of_the_connection_comes_up() {
     let two = |gateway: &mut Gateway, ours: &str, theirs: &str| {
@@ -443,60 +449,60 @@ fn every_child_of_the_connection_comes_up() {
     };
     assert_eq!(names(&sites), ["net", "voice"]);
     let record = sites.paris.only();
-    let order = Order::TerminateChild(record.spi, record.children[0].spi_in);
-    assert!(sites.paris.engine(|endpoint, ctx| endpoint.order(order, ctx)));
+    let command = SaCommand::TerminateChild(record.spi, record.children[0].spi_in);
+    assert!(sites.paris.engine(|endpoint, ctx| endpoint.command(command, ctx)));
     sites.pass_in_steps(1_500);
     assert_eq!(names(&sites), ["voice", "net"]);
     assert_eq!(sites.lyon.only().spis(), record.spis(), "on the same IKE SA");
 
-    // The peer does not know the second one: it is asked for now and then, and the rest works.
+    // The peer refuses the second child. It is retried periodically, and the first one works.
     let mut sites =
         Sites::with(Start::Always, Start::None, |lyon, _| two(lyon, "10.11.0.0/24", "10.21.0.0/16"));
     sites.pass_in_steps(60_000);
     sites.assert_one();
-    let refused = ("the peer refuses a further child", Some(NotifyType::TS_UNACCEPTABLE));
+    let refused = ("the peer refused an additional child SA", Some(NotifyType::TS_UNACCEPTABLE));
     assert!(sites.failures().iter().all(|failure| *failure == refused));
     assert!((3..10).contains(&sites.failures().len()), "{}", sites.failures().len());
 }
 
-/// Some make children in IKE_AUTH alone. What Paris would not say is said with its keys.
+/// Some peers create Child SAs only in IKE_AUTH. The test forges NO_ADDITIONAL_SAS with the keys of Paris.
 //= test IK-79
 #[test]
-fn who_makes_no_further_child_is_called_anew() {
+fn no_additional_sas_restarts_connection() {
     let mut sites = Sites::new(Start::Always, Start::None);
     sites.pass(0);
-    sites.pass_in_steps(limits::START_SETTLED_MS);
+    sites.pass_in_steps(limits::START_STABLE_MS);
     let record = sites.paris.only();
-    let end = sites.paris.order(Order::TerminateChild(record.spi, record.children[0].spi_in));
-    let ended = sites.lyon.deliver(&turned(&end[0]));
-    sites.paris.deliver(&turned(&ended[0]));
-    let asked = sites.lyon.sleep(0);
-    assert_eq!(asked.len(), 1, "a new child");
-    sites.paris.deliver(&turned(&asked[0]));
+    let end = sites.paris.command(SaCommand::TerminateChild(record.spi, record.children[0].spi_in));
+    let ended = sites.lyon.deliver(&reversed(&end[0]));
+    sites.paris.deliver(&reversed(&ended[0]));
+    let request = sites.lyon.sleep(0);
+    assert_eq!(request.len(), 1, "a new child");
+    sites.paris.deliver(&reversed(&request[0]));
 
     let (encr, integ) = record.keys.sent_by_responder();
     let (protection, rng) = (record.suite.protection, &mut sites.paris.rng);
     let mut key = SealKey::reference(protection, encr.as_bytes(), integ.as_bytes(), 99, rng).unwrap();
-    let header = Header::parse(&asked[0].octets).unwrap().0.reply();
+    let header = Header::parse(&request[0].octets).unwrap().0.reply();
     let no = Payloads::default().with(Notify::bare(NotifyType::NO_ADDITIONAL_SAS));
     let octets = Message { header, payloads: no, encrypted: None }.seal(&mut key).unwrap();
-    let over = sites.lyon.deliver(&Datagram::new(asked[0].local, asked[0].peer, octets));
-    let bye = sites.paris.deliver(&turned(&over[0]));
-    sites.lyon.deliver(&turned(&bye[0]));
+    let over = sites.lyon.deliver(&Datagram::new(request[0].local, request[0].peer, octets));
+    let bye = sites.paris.deliver(&reversed(&over[0]));
+    sites.lyon.deliver(&reversed(&bye[0]));
     sites.pass(0);
     sites.assert_one();
     assert_ne!(sites.paris.only().spi, record.spi);
 }
 
-/// Whom we have called by its certificate has to go with it, and is not called again in vain without a word.
+/// Revoking the responder's certificate closes the tunnel, and later attempts report the reason.
 //= test RV-5
 #[test]
-fn who_was_called_may_be_revoked_too() {
-    use crypto::certificate::{Authorities, Certificate, RevocationList};
-    let root = Authority::root("Corp");
+fn revoked_responder_is_disconnected() {
+    use crypto::certificate::{Certificate, RevocationList, TrustStore};
+    let root = Ca::root("Corp");
     let own = root.issue_numbered("paris", &["paris"], 7);
     let mut sites = Sites::with(Start::Always, Start::None, |lyon, paris| {
-        let mut authorities = Authorities::with(lyon.revocations.clone());
+        let mut authorities = TrustStore::with_revocations(lyon.revocations.clone());
         authorities.add(root.certificate.as_bytes()).unwrap();
         lyon.connections[0].remote_auth = Auth::Certificate(authorities.into());
         paris.connections[0].local_auth = Auth::Certificate(credential(&own));
@@ -504,8 +510,9 @@ fn who_was_called_may_be_revoked_too() {
     sites.pass(0);
     sites.assert_one();
     let corp = Certificate::from_pem(root.certificate.as_bytes()).unwrap();
-    let list =
-        RevocationList::all_of(&root.revoke(&[7], (1_700_000_000, 1_800_000_000)), &corp).unwrap().remove(0);
+    let list = RevocationList::parse_all(&root.revoke(&[7], (1_700_000_000, 1_800_000_000)), &corp)
+        .unwrap()
+        .remove(0);
     assert!(sites.lyon.gateway.revocations.put(list.into()));
     sites.lyon.engine(|endpoint, ctx| endpoint.check_certificates(ctx));
     sites.pass_in_steps(5_000);

@@ -1,9 +1,8 @@
-//! The peer is a cluster that loses count at a failover, and tells us where to go on (RFC 6311). Here Paris does: all that it
-//! still has is an old copy of its record.
+//! Message ID synchronization (RFC 6311). Paris acts as a cluster that has only an outdated record after a failover.
 
 use crypto::cipher::{OpenKey, SealKey};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{DropReason, Order};
+use ipsec::ike::{DropReason, SaCommand};
 use ipsec::limits::FIRST_BLOCK;
 use ipsec::policy::Start;
 use ipsec::record::{Change, IkeRecord, Purpose, Side, Step};
@@ -25,13 +24,13 @@ fn connected(lyon: Start, paris: Start) -> Sites {
     sites
 }
 
-fn told(next_request: u32, expected: u32) -> Notify {
+fn sync_notify(next_request: u32, expected: u32) -> Notify {
     MessageIdSync { nonce: NONCE, next_request: MessageId(next_request), expected: MessageId(expected) }
         .into()
 }
 
-/// What Paris sends to Lyon with the message ID 0.
-fn request(paris: &mut Lab, said: Payloads) -> Datagram {
+/// Builds a request from Paris to Lyon with message ID 0.
+fn request(paris: &mut Lab, content: Payloads) -> Datagram {
     let record = paris.only();
     let (encr, integ) = match record.initiator {
         Side::Us => record.keys.sent_by_initiator(),
@@ -48,23 +47,24 @@ fn request(paris: &mut Lab, said: Payloads) -> Datagram {
         response: false,
         message_id: MessageId(0),
     };
-    let octets = Message { header, payloads: said, encrypted: None }.seal(&mut seal.unwrap()).unwrap();
+    let octets = Message { header, payloads: content, encrypted: None }.seal(&mut seal.unwrap()).unwrap();
     Datagram::new(record.path.local, record.path.peer, octets)
 }
 
-fn opened(paris: &IkeRecord, said: &Datagram) -> Payloads {
+fn opened(paris: &IkeRecord, content: &Datagram) -> Payloads {
     let (encr, integ) = match paris.initiator {
         Side::Us => paris.keys.sent_by_responder(),
         Side::Peer => paris.keys.sent_by_initiator(),
     };
     let open = OpenKey::reference(paris.suite.protection, encr.as_bytes(), integ.as_bytes()).unwrap();
-    Message::parse(&said.octets).unwrap().encrypted.unwrap().open(&said.octets, &open).unwrap()
+    Message::parse(&content.octets).unwrap().encrypted.unwrap().open(&content.octets, &open).unwrap()
 }
 
-/// Paris says what it believes, hears what is so, and goes on from there.
+/// Runs the synchronization exchange, and applies the result at Paris.
 fn synchronise(sites: &mut Sites, next_request: u32, expected: u32, more: Option<Notify>) -> MessageIdSync {
-    let said = std::iter::once(told(next_request, expected)).chain(more).map(Payload::from).collect();
-    let request = request(&mut sites.paris, said);
+    let content =
+        std::iter::once(sync_notify(next_request, expected)).chain(more).map(Payload::from).collect();
+    let request = request(&mut sites.paris, content);
     let replies = sites.lyon.deliver(&request);
     let [reply] = &replies[..] else { panic!("one reply: {:?}", sites.lyon.drops) };
     let paris = sites.paris.only();
@@ -79,15 +79,15 @@ fn synchronise(sites: &mut Sites, next_request: u32, expected: u32, more: Option
     answer
 }
 
-/// Whoever has begun the IKE SA, and whatever was said before.
+/// Works whichever side initiated the IKE SA, and after earlier exchanges.
 //= test EX-13
 #[test]
-fn both_go_on_from_where_the_peer_says() {
+fn both_sides_continue_from_synchronized_ids() {
     for (lyon, paris) in [(Start::Always, Start::None), (Start::None, Start::Always)] {
         let mut sites = connected(lyon, paris);
         let record = sites.lyon.only();
-        let order = Order::RekeyChild(record.spi, record.children[0].spi_in);
-        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.order(order, ctx)));
+        let command = SaCommand::RekeyChild(record.spi, record.children[0].spi_in);
+        assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(command, ctx)));
         sites.pass(0);
         sites.assert_one();
         let before = sites.lyon.only().next_request;
@@ -95,15 +95,15 @@ fn both_go_on_from_where_the_peer_says() {
         assert_eq!(
             (answer.next_request, answer.expected),
             (before, MessageId(50)),
-            "ours was not to be lowered"
+            "our message ID must not decrease"
         );
         let answer = synchronise(&mut sites, 60, 40, None);
         assert_eq!((answer.next_request, answer.expected), (MessageId(40), MessageId(60)));
         for ours in [true, false] {
             let lab = if ours { &mut sites.lyon } else { &mut sites.paris };
             let record = lab.only();
-            let order = Order::RekeyChild(record.spi, record.children[0].spi_in);
-            assert!(lab.engine(|endpoint, ctx| endpoint.order(order, ctx)));
+            let command = SaCommand::RekeyChild(record.spi, record.children[0].spi_in);
+            assert!(lab.engine(|endpoint, ctx| endpoint.command(command, ctx)));
             sites.pass(0);
             sites.assert_one();
             assert!(sites.lyon.only().outstanding.is_none() && sites.paris.only().outstanding.is_none());
@@ -111,16 +111,16 @@ fn both_go_on_from_where_the_peer_says() {
     }
 }
 
-/// Recorded and sent again, by whomever; or too low from the start.
+/// Requests that are replayed, too low, too high or combined with other payloads are dropped.
 //= test EX-13
 #[test]
-fn what_is_no_news_changes_nothing() {
+fn invalid_sync_requests_change_nothing() {
     let mut sites = connected(Start::Always, Start::None);
-    let recorded = request(&mut sites.paris, Payloads::default().with(told(50, 40)));
+    let recorded = request(&mut sites.paris, Payloads::default().with(sync_notify(50, 40)));
     assert_eq!(sites.lyon.deliver(&recorded).len(), 1);
-    let low = request(&mut sites.paris, Payloads::default().with(told(49, 90)));
-    let endless = request(&mut sites.paris, Payloads::default().with(told(u32::MAX - 3, 90)));
-    let with_more = Payloads::default().with(told(70, 70)).with(Delete::Ike);
+    let low = request(&mut sites.paris, Payloads::default().with(sync_notify(49, 90)));
+    let endless = request(&mut sites.paris, Payloads::default().with(sync_notify(u32::MAX - 3, 90)));
+    let with_more = Payloads::default().with(sync_notify(70, 70)).with(Delete::Ike);
     let with_more = request(&mut sites.paris, with_more);
     let before = sites.lyon.only();
     for datagram in [&recorded, &low, &endless, &with_more] {
@@ -131,18 +131,18 @@ fn what_is_no_news_changes_nothing() {
     }
 }
 
-/// The node that got our request is gone, and with it the request.
+/// The peer's node that received our request has failed, and the request is lost.
 //= test EX-13
 #[test]
-fn a_request_that_was_lost_is_made_anew() {
+fn lost_request_is_repeated_after_sync() {
     for rekeys_ike in [false, true] {
         let mut sites = connected(Start::Always, Start::None);
         let record = sites.lyon.only();
-        let order = match rekeys_ike {
-            true => Order::RekeyIke(record.spi),
-            false => Order::RekeyChild(record.spi, record.children[0].spi_in),
+        let command = match rekeys_ike {
+            true => SaCommand::RekeyIke(record.spi),
+            false => SaCommand::RekeyChild(record.spi, record.children[0].spi_in),
         };
-        assert_eq!(sites.lyon.order(order).len(), 1);
+        assert_eq!(sites.lyon.command(command).len(), 1);
         let lost = sites.lyon.only().outstanding.clone().unwrap();
         assert!(matches!(lost.purpose, Purpose::RekeyIke(_) | Purpose::RekeyChild(_)));
         let answer = synchronise(&mut sites, 50, 40, None);
@@ -155,10 +155,10 @@ fn a_request_that_was_lost_is_made_anew() {
     }
 }
 
-/// Paris does not know which of our packets it has had.
+/// Paris has lost its anti-replay state.
 //= test EX-13
 #[test]
-fn numbers_are_left_out_or_begin_anew() {
+fn replay_sync_skips_sequence_numbers_or_rekeys() {
     let mut sites = connected(Start::Always, Start::None);
     let skip = |delta: u32| Notify::new(NotifyType::IPSEC_REPLAY_COUNTER_SYNC, delta.to_be_bytes());
     let before = sites.lyon.only().children[0].clone();
@@ -169,17 +169,17 @@ fn numbers_are_left_out_or_begin_anew() {
     synchronise(&mut sites, 60, 50, Some(skip(u32::MAX)));
     sites.pass(0);
     sites.assert_one();
-    assert!(sites.lyon.only().child(before.spi_in).is_none(), "another SA takes its place");
+    assert!(sites.lyon.only().child(before.spi_in).is_none(), "the Child SA is replaced");
 }
 
 //= test EX-13
 #[test]
-fn who_has_not_announced_it_is_not_followed() {
+fn sync_is_refused_unless_announced() {
     let mut lab = Lab::new();
     let client = lab.connect(client_config("anna"));
     let before = lab.only();
-    let said = Payloads::default().with(told(50, 40));
-    let request = liar::seal(&mut lab, &client, ExchangeType::INFORMATIONAL, (false, MessageId(0)), said);
+    let content = Payloads::default().with(sync_notify(50, 40));
+    let request = liar::seal(&mut lab, &client, ExchangeType::INFORMATIONAL, (false, MessageId(0)), content);
     assert!(lab.deliver(&request).is_empty());
     assert_eq!((lab.drops.as_slice(), lab.only()), (&[DropReason::Window][..], before));
 }

@@ -19,12 +19,12 @@ pub struct ConfigRevision {
 pub struct ConfigShown {
     /// `None`: nothing has been applied yet.
     pub current: Option<ConfigRevision>,
-    /// A majority has said that this node is not behind. Else there may be newer revisions.
+    /// True if a majority confirmed that this node is up to date. Otherwise newer revisions may exist.
     #[serde(default)]
     pub confirmed: bool,
-    /// The text as applied, with secrets written into it replaced by fingerprints.
+    /// The text as applied, with inline secrets replaced by fingerprints.
     pub toml: String,
-    /// Everything that the text names by file.
+    /// The files that the text references.
     pub files: Vec<FileShown>,
     pub timing: Timing,
 }
@@ -36,7 +36,7 @@ pub struct FileShown {
     pub fingerprint: String,
 }
 
-/// What a timing profile means on this node.
+/// The values of this node's timing profile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     pub profile: String,
@@ -49,7 +49,7 @@ pub struct Timing {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ConfigDiff {
-    /// What the file is compared with; 0: nothing has been applied yet.
+    /// The revision that the file is compared with; 0 if nothing has been applied yet.
     pub revision: u64,
     pub changes: Vec<ConfigChange>,
     /// `None` from a daemon of an older release.
@@ -60,7 +60,7 @@ pub struct ConfigDiff {
     pub conflicts: Vec<String>,
 }
 
-/// What a change does to the tunnels that are up. A tunnel is an IKE SA with its children.
+/// The effect of a change on established tunnels. A tunnel is an IKE SA with its Child SAs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigImpact {
     pub tunnels_ended: u64,
@@ -70,11 +70,11 @@ pub struct ConfigImpact {
     pub tunnels_with_replaced_secret: u64,
 }
 
-/// What the backend finds out about a source before it is applied.
+/// The backend's assessment of a source before it is applied.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigPreview {
     pub impact: ConfigImpact,
-    /// What live nodes cannot enforce, one line each.
+    /// Settings that live nodes cannot enforce, one per line.
     pub conflicts: Vec<String>,
 }
 
@@ -90,7 +90,7 @@ pub struct ConfigChange {
 pub struct ConfigApplied {
     #[serde(flatten)]
     pub revision: ConfigRevision,
-    /// The revision before it, for `rollback`; 0: none.
+    /// The previous revision, for `rollback`; 0 if there is none.
     pub previous: u64,
     /// Changes of behaviour that the keys in `changes` do not show.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

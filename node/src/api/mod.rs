@@ -1,13 +1,13 @@
-//! The documents of CONTRACT, as the daemon sends them and as `-o json` prints them.
+//! The JSON documents of the control API, as the daemon sends them and `-o json` prints them (docs/commands.md).
 //!
-//! Names and meanings are fixed there: change them only by adding. Numbers in the names' units (`_s`, `_ms`); SPIs as
-//! lower-case hex; times as RFC 3339 in UTC. `Document` puts `"schema": 1` in front.
+//! Field names and meanings are stable: only add to them. Units are in the field names (`_s`, `_ms`), SPIs are
+//! lower-case hex, and times are RFC 3339 in UTC. `Document` prepends `"schema": 1`.
 
 mod config;
 mod text;
 
 pub use config::*;
-pub use text::{headline, word};
+pub use text::{headline, variant_name};
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,10 +17,10 @@ use std::str::FromStr;
 use ipsec::types::{ChildSpi, Spi};
 use serde::{Deserialize, Serialize};
 
-/// The version of every document here.
+/// The schema version of all documents.
 pub const SCHEMA: u32 = 1;
 
-/// A document as printed: its fields after `"schema": 1`.
+/// A document as printed: `"schema": 1` followed by the fields of `body`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Document<T> {
     pub schema: u32,
@@ -56,9 +56,9 @@ pub struct Quorum {
     pub voters: u32,
     /// Voters that are up, this node included.
     pub up: u32,
-    /// How many more voters may fail before the cluster stops: `up - lagging - majority`, never below 0.
+    /// Number of additional voter failures that the cluster tolerates: `up - lagging - majority`, at least 0.
     pub spare: u32,
-    /// Whether a majority is up.
+    /// True if a majority is up.
     pub has_quorum: bool,
     /// Voters that are up but do not replicate: starting, receiving a snapshot, or behind for too long.
     #[serde(default)]
@@ -72,7 +72,7 @@ impl Quorum {
         Quorum { voters, up, spare: up.saturating_sub(majority), has_quorum, lagging: 0 }
     }
 
-    /// The same voters, of which `lagging` are up but do not replicate.
+    /// Returns this quorum with `lagging` voters that are up but not replicating.
     pub fn with_lagging(self, lagging: u32) -> Quorum {
         let spare = Quorum::of(self.voters, self.up.saturating_sub(lagging)).spare;
         Quorum { spare, lagging, ..self }
@@ -85,12 +85,12 @@ pub struct NodeStatus {
     pub id: u64,
     pub role: Role,
     pub state: NodeState,
-    /// How many segments it owns.
+    /// Number of segments that the node owns.
     pub segments: u32,
     pub ike_sas: u64,
     pub child_sas: u64,
     pub applied: Option<u64>,
-    /// Of the replicated state, lower-case hex, as of `applied`.
+    /// Digest of the replicated state at `applied`, in lower-case hex.
     pub digest: Option<String>,
 }
 
@@ -142,7 +142,7 @@ pub struct Health {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Members {
     pub members: Vec<Member>,
-    /// In force: what is new in a later one has not begun.
+    /// The active cluster version. Features of later versions are not enabled yet.
     #[serde(default)]
     pub cluster_version: u32,
 }
@@ -160,12 +160,12 @@ pub struct Member {
     pub applied: Option<u64>,
     pub digest: Option<String>,
     pub version: Option<String>,
-    /// The highest cluster version that its program speaks.
+    /// The highest cluster version that the member's binary supports.
     #[serde(default)]
     pub speaks: u32,
-    /// Whether it runs its actors and keeps up with the log; `None` if it does not answer.
+    /// True if the member runs its actors and keeps up with the log; `None` if it does not respond.
     pub replicating: Option<bool>,
-    /// The snapshot that it is receiving.
+    /// Progress of the snapshot that the member is receiving.
     pub snapshot: Option<SnapshotProgress>,
 }
 
@@ -221,13 +221,13 @@ pub struct SegmentRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SegmentState {
-    /// Its owner processes it.
+    /// The owner is serving the segment.
     Owned,
-    /// Assigned, and the owner has not begun yet.
+    /// Assigned, but the owner has not started serving it yet.
     Starting,
-    /// A planned move is under way.
+    /// A planned move is in progress.
     Moving,
-    /// Nobody processes it: packets of it are dropped.
+    /// No node serves the segment, so its packets are dropped.
     Unowned,
 }
 
@@ -251,14 +251,14 @@ pub struct IkeSa {
     pub owner: Option<String>,
     pub epoch: u32,
     pub state: SaState,
-    /// In swanctl's words: `aes256gcm16-prfsha384-ecp384`.
+    /// In swanctl syntax: `aes256gcm16-prfsha384-ecp384`.
     pub suite: String,
     pub age_s: u64,
-    /// Until we rekey it; `None`: never.
+    /// Time until the gateway rekeys the SA; `None` if it never does.
     pub rekey_in_s: Option<i64>,
     pub message_ids: MessageIds,
     pub inner_addresses: Vec<IpAddr>,
-    /// Who has begun it, or rekeyed it last. A daemon from before an upgrade does not say.
+    /// The side that initiated or last rekeyed the SA. Older daemons omit this field.
     #[serde(default)]
     pub initiator: Side,
     pub children: Vec<ChildSa>,
@@ -272,7 +272,7 @@ pub enum Side {
     Peer,
 }
 
-/// The next message ID of requests of either side.
+/// The next request message ID of each side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageIds {
     pub ours: u32,
@@ -282,12 +282,12 @@ pub struct MessageIds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SaState {
-    /// We have begun it, and the peer has not answered IKE_AUTH yet.
+    /// The gateway initiated the SA, and the peer has not answered IKE_AUTH yet.
     Connecting,
     Established,
-    /// A newer one has taken its place; it waits for its Delete.
+    /// Replaced by a newer SA and awaiting deletion.
     Rekeyed,
-    /// Our Delete is under way.
+    /// The gateway's Delete is in progress.
     Closing,
     /// It predates a discontinuity, and carries no traffic until it is rekeyed.
     Stale,
@@ -309,11 +309,11 @@ pub struct ChildSa {
     pub packets_out: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// The outbound ESP number that is taken next.
+    /// The next outbound ESP sequence number.
     pub next_number: u64,
-    /// Every number up to this one is reserved in the log.
+    /// The highest sequence number reserved in the log.
     pub reserved: u64,
-    /// By reason, the names of `pontoon_esp_dropped_packets_total`.
+    /// Drop counts, keyed by the `reason` labels of `pontoon_esp_dropped_packets_total`.
     pub drops: BTreeMap<String, u64>,
 }
 
@@ -326,7 +326,7 @@ pub enum Encap {
     Esp,
 }
 
-/// What `terminate` and `rekey` take: an IKE SPI (either one, 16 digits) or the SPI of a child (ours, 8 digits).
+/// The argument of `terminate` and `rekey`: either IKE SPI (16 digits) or a Child SA's inbound SPI (8 digits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SaRef {
     Ike(Spi),
@@ -338,14 +338,15 @@ impl FromStr for SaRef {
 
     fn from_str(text: &str) -> Result<SaRef, String> {
         let digits = text.strip_prefix("0x").unwrap_or(text);
-        let wrong = || format!("{text:?} is no SPI: an IKE SPI has 16 hex digits, one of a child has 8");
+        let invalid =
+            || format!("{text:?} is not an SPI: an IKE SPI has 16 hex digits, a Child SA SPI has 8");
         if !digits.bytes().all(|c| c.is_ascii_hexdigit()) {
-            return Err(wrong());
+            return Err(invalid());
         }
         match digits.len() {
-            16 => Ok(SaRef::Ike(Spi(u64::from_str_radix(digits, 16).map_err(|_| wrong())?))),
-            8 => Ok(SaRef::Child(ChildSpi(u32::from_str_radix(digits, 16).map_err(|_| wrong())?))),
-            _ => Err(wrong()),
+            16 => Ok(SaRef::Ike(Spi(u64::from_str_radix(digits, 16).map_err(|_| invalid())?))),
+            8 => Ok(SaRef::Child(ChildSpi(u32::from_str_radix(digits, 16).map_err(|_| invalid())?))),
+            _ => Err(invalid()),
         }
     }
 }
@@ -371,101 +372,101 @@ impl<'de> Deserialize<'de> for SaRef {
     }
 }
 
-/// What `terminate` and `rekey` did.
+/// The result of `terminate` and `rekey`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Acted {
+pub struct SaActionResult {
     pub spi: SaRef,
     pub connection: String,
     pub peer_id: String,
-    /// The node that carries it out.
+    /// The node that executes the command.
     pub owner: Option<String>,
-    /// The log index at which it was committed.
+    /// The log index at which the command was committed.
     pub index: u64,
 }
 
-/// What `initiate` did.
+/// The result of `initiate`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Initiated {
     pub connection: String,
     pub peer_id: String,
-    /// Ours.
+    /// The local SPI.
     #[serde(with = "hex_spi")]
     pub spi: Spi,
-    /// The node that serves it.
+    /// The node that serves the SA.
     pub owner: Option<String>,
-    /// False: it was up already.
+    /// False if the connection was already up.
     pub initiated: bool,
 }
 
 // ------------------------------------------------------------------------------------------------------ drain
 
-/// What `token create` made.
+/// The result of `token create`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenCreated {
     pub token: String,
     pub uses: u32,
-    /// What those become who join with it.
+    /// The role of nodes that join with this token.
     pub role: Vote,
     /// RFC 3339.
     pub expires_at: String,
-    /// Of the node that made it: one to join at.
+    /// The address of the node that created the token, for use with `join`.
     pub address: String,
 }
 
-/// What `join` did.
+/// The result of `join`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Joined {
     pub cluster: String,
     pub node: String,
     pub id: u64,
-    /// False: it was a member already.
+    /// False if the node was already a member.
     pub joined: bool,
 }
 
-/// How far a node is on its way into its cluster.
+/// The progress of a joining node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JoinProgress {
     pub applied: Option<u64>,
     pub vote: Option<Vote>,
-    /// It has the vote that it shall have.
+    /// True once the node has its intended role.
     pub caught_up: bool,
-    /// Committed entries that it has not applied; `None` until the leader has contacted it.
+    /// Number of committed entries not yet applied; `None` until the leader has contacted the node.
     pub behind: Option<u64>,
-    /// The snapshot that it is receiving.
+    /// Progress of the snapshot that the node is receiving.
     pub snapshot: Option<SnapshotProgress>,
 }
 
-/// What `members remove` did.
+/// The result of `members remove`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Removed {
     pub node: String,
     pub id: u64,
 }
 
-/// What `leave` did.
+/// The result of `leave`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Left {
     pub node: String,
-    /// The one that it has left; none: it was a member of nothing.
+    /// The cluster that the node left; `None` if it was not a member.
     pub cluster: Option<String>,
-    /// Of that cluster, without it. 0: not known, since others had removed it before.
+    /// Number of remaining voters; 0 if unknown because the node had already been removed.
     pub voters: u32,
-    /// How many of them may fail before the cluster stops.
+    /// Number of voter failures that the remaining cluster tolerates.
     pub spare: u32,
 }
 
-/// What `drain` did.
+/// The result of `drain`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Drained {
     pub node: String,
-    /// How many it owned before.
+    /// Number of segments that the node owned before.
     pub segments: u32,
     pub took_ms: u64,
-    /// Who owns how many now.
+    /// The number of segments that each node now owns.
     pub owners: Vec<Share>,
-    /// Whether the cluster goes on when the node is stopped now.
+    /// True if the cluster keeps its quorum when the node is stopped now.
     pub safe_to_stop: bool,
-    /// How many more nodes may fail then.
+    /// Number of additional failures that the cluster then tolerates.
     pub spare_without: u32,
 }
 
@@ -478,18 +479,18 @@ pub struct Share {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Undrained {
     pub node: String,
-    /// False: it was not drained, and nothing was done.
+    /// False if the node was not drained and nothing changed.
     pub drained: bool,
 }
 
-/// What `upgrade` did: equal versions are nothing.
+/// The result of `upgrade`. Equal versions mean that nothing changed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Upgraded {
     pub from: u32,
     pub to: u32,
 }
 
-/// What `segments move` did.
+/// The result of `segments move`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MovedSegment {
     pub segment: u8,
@@ -505,21 +506,21 @@ pub struct Initialized {
     pub cluster: String,
     pub node: String,
     pub id: u64,
-    /// False: it was a member of this cluster already, and nothing was done.
+    /// False if the node was already a member of this cluster and nothing changed.
     pub created: bool,
 }
 
 // ------------------------------------------------------------------------------------------------ wait, version
 
-/// What `wait --for` waits for.
+/// The condition of `wait --for`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// Member, leader known, caught up, and for what it owns steering and TUN are up.
+    /// This node is a caught-up member, knows the leader, and has steering and the TUN device up for its segments.
     Ready,
     /// A majority of the voters is up and a leader is known.
     Quorum,
-    /// This node owns nothing and its successors have applied that.
+    /// This node owns no segments, and the new owners have applied the change.
     Drained,
 }
 
@@ -544,7 +545,7 @@ pub struct Version {
     pub version: String,
     pub profile: String,
     pub target: String,
-    /// Of the control protocol between tool and daemon.
+    /// The version of the control protocol between the CLI and the daemon.
     pub control: u32,
     /// The fault injection features of this build; empty in an ordinary build.
     #[serde(default)]
@@ -577,7 +578,7 @@ mod hex_child_spi {
     }
 }
 
-/// Worst first.
+/// The severity of a health code, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -585,7 +586,7 @@ pub enum Severity {
     Critical,
     /// Service is degraded or at risk.
     Warning,
-    /// Worth knowing; nothing is at risk.
+    /// Informational; nothing is at risk.
     Info,
 }
 

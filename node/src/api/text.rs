@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Status;
 
-/// The answer in one line.
+/// Returns the one-line summary.
 pub fn headline(status: &Status) -> String {
     let quorum = &status.quorum;
     if status.cluster.is_none() {
@@ -16,7 +16,7 @@ pub fn headline(status: &Status) -> String {
     }
     if !quorum.has_quorum {
         return format!(
-            "NO QUORUM: this node sees {} of {} voters. It owns nothing and sends nothing.",
+            "NO QUORUM: this node sees {} of {} voters. It owns no segments and sends no traffic.",
             quorum.up, quorum.voters
         );
     }
@@ -33,8 +33,8 @@ pub fn headline(status: &Status) -> String {
     format!("{} of {} {noun} up{lagging}: {more}", quorum.up, quorum.voters)
 }
 
-/// The word that JSON has for a value of an enum.
-pub fn word<T: Serialize>(value: &T) -> String {
+/// Returns the JSON name of an enum value.
+pub fn variant_name<T: Serialize>(value: &T) -> String {
     match serde_json::to_value(value) {
         Ok(Value::String(word)) => word,
         _ => String::new(),

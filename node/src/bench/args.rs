@@ -1,4 +1,4 @@
-//! The arguments of `pontoon bench`; what it does is not this module's matter.
+//! The arguments of `pontoon bench`. The benchmarks are implemented in `bench`.
 
 use std::time::Duration;
 
@@ -8,23 +8,23 @@ use crate::config::units::duration;
 
 #[derive(Clone, Debug, Args)]
 pub struct BenchArgs {
-    /// What to measure
+    /// The benchmark to run
     #[arg(value_enum)]
-    pub what: Measured,
-    /// How often each figure is taken; the median is shown [default: 5; handover: 10]
+    pub what: BenchKind,
+    /// Number of measurements per result; the median is shown [default: 5; handover: 10]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rounds: Option<u32>,
-    /// How long all of it may take; then what there is by then is shown
+    /// Overall time limit; partial results are shown when it expires
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
     pub deadline: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Measured {
-    /// Packets sealed and opened, by suite and length, on one core
+pub enum BenchKind {
+    /// ESP seal and open rates by suite and packet length, on one core
     Esp,
-    /// Key exchanges, signatures, and whole connects, on one core
+    /// Key exchanges, signatures and full handshakes, on one core
     Ike,
-    /// `pontoon demo`, some times over: how long a tunnel stands still when its owner is killed
+    /// Tunnel outage when its owner is killed, over repeated runs of `pontoon demo`
     Handover,
 }

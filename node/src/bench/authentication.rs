@@ -1,5 +1,4 @@
-//! The ways in which a gateway and its clients prove who they are: keys, certificates and a configuration for each, made
-//! on the spot.
+//! Generates the keys, certificates and configuration for each authentication method that is benchmarked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,78 +6,84 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use crypto::Secret;
-use crypto::certificate::{Authorities, Credential};
+use crypto::certificate::{Credential, TrustStore};
 use crypto::mschapv2::PasswordHash;
 use crypto::rng::{OsRng, Rng};
-use crypto::signature::Kind;
+use crypto::signature::KeyType;
 use ipsec::client::{Certificates, User};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256, RsaKeySize, SanType,
 };
 
-use super::gateway::Guest;
+use super::gateway::TestClient;
 use crate::config::GatewaySource;
 use crate::demo::{CLIENT_ID, GATEWAY_ID, client_config};
 use crate::io::clock::{Clock, SystemClock};
 
-/// Gateway and client, each in its way.
+/// The authentication method of gateway and client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Method {
+pub enum AuthMethod {
     /// One pre-shared key for both.
     Psk,
     /// Certificates on both sides, with keys of this kind.
-    Certificates(Kind),
-    /// The gateway by RSA, its client by name and password: what laptops and phones do out of the box.
+    Certificates(KeyType),
+    /// An RSA certificate for the gateway and EAP-MSCHAPv2 for the client: the default of laptops and phones.
     Password,
 }
 
-impl Method {
-    pub const ALL: [Method; 4] =
-        [Method::Psk, Method::Certificates(Kind::P256), Method::Certificates(Kind::Rsa), Method::Password];
+impl AuthMethod {
+    pub const ALL: [AuthMethod; 4] = [
+        AuthMethod::Psk,
+        AuthMethod::Certificates(KeyType::P256),
+        AuthMethod::Certificates(KeyType::Rsa),
+        AuthMethod::Password,
+    ];
 
-    pub fn word(self) -> String {
+    pub fn name(self) -> String {
         match self {
-            Method::Psk => "psk".to_owned(),
-            Method::Certificates(kind) => format!("cert-{}", word(kind)),
-            Method::Password => "eap-mschapv2".to_owned(),
+            AuthMethod::Psk => "psk".to_owned(),
+            AuthMethod::Certificates(kind) => format!("cert-{}", key_name(kind)),
+            AuthMethod::Password => "eap-mschapv2".to_owned(),
         }
     }
 
-    /// A configuration, and a client that it lets in.
-    pub fn prepare(self) -> Result<(GatewaySource, Guest), String> {
+    /// Returns a gateway configuration and a client that it accepts.
+    pub fn prepare(self) -> Result<(GatewaySource, TestClient), String> {
         let secret: String = OsRng.vec(16).iter().map(|octet| format!("{octet:02x}")).collect();
         let mut files = BTreeMap::from([("secret".to_owned(), Secret::from_slice(secret.as_bytes()))]);
-        let mut guest =
-            Guest { config: client_config(&secret), certificates: Certificates::default(), user: None };
+        let mut test_client =
+            TestClient { config: client_config(&secret), certificates: Certificates::default(), user: None };
         let kind = match self {
-            Method::Psk => return Ok((source("auth = \"psk\"", "psk", "psk", files), guest)),
-            Method::Certificates(kind) => kind,
-            Method::Password => Kind::Rsa,
+            AuthMethod::Psk => return Ok((source("auth = \"psk\"", "psk", "psk", files), test_client)),
+            AuthMethod::Certificates(kind) => kind,
+            AuthMethod::Password => KeyType::Rsa,
         };
-        let root = Root::new()?;
-        let (certificate, key) = root.issue(SanType::DnsName(named(GATEWAY_ID)?), kind)?;
+        let root = RootCa::new()?;
+        let (certificate, key) = root.issue(SanType::DnsName(parse_name(GATEWAY_ID)?), kind)?;
         let text = [("ca.pem", &root.certificate), ("gw.pem", &certificate), ("gw.key", &key)];
         files.extend(text.map(|(name, text)| (name.to_owned(), Secret::from_slice(text.as_bytes()))));
-        let mut authorities = Authorities::default();
-        authorities.add(root.certificate.as_bytes()).map_err(|_| "the root cannot be read".to_owned())?;
-        guest.certificates.authorities = Some(Arc::new(authorities));
-        guest.certificates.epoch_s = SystemClock.utc().since(SystemClock.now()) / 1_000;
-        let theirs = if self == Method::Password {
-            guest.user = Some(User { name: CLIENT_ID.to_owned(), password: PasswordHash::of(&secret) });
+        let mut authorities = TrustStore::default();
+        authorities
+            .add(root.certificate.as_bytes())
+            .map_err(|_| "cannot parse the root certificate".to_owned())?;
+        test_client.certificates.trust_store = Some(Arc::new(authorities));
+        test_client.certificates.epoch_s = SystemClock.utc().since(SystemClock.now()) / 1_000;
+        let theirs = if self == AuthMethod::Password {
+            test_client.user = Some(User { name: CLIENT_ID.to_owned(), password: PasswordHash::of(&secret) });
             "eap-mschapv2"
         } else {
-            let (certificate, key) = root.issue(SanType::Rfc822Name(named(CLIENT_ID)?), kind)?;
+            let (certificate, key) = root.issue(SanType::Rfc822Name(parse_name(CLIENT_ID)?), kind)?;
             let own = Credential::from_pem(certificate.as_bytes(), key.as_bytes());
-            guest.certificates.own = Some(Arc::new(own.map_err(|why| format!("{why:?}"))?));
+            test_client.certificates.own = Some(Arc::new(own.map_err(|why| format!("{why:?}"))?));
             "cert"
         };
         let ours = "auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\"";
-        Ok((source(ours, theirs, "eap", files), guest))
+        Ok((source(ours, theirs, "eap", files), test_client))
     }
 }
 
-/// `secret`: what the one secret is for.
+/// Builds `gateway.toml`. `secret` is the key under which the secret is configured: `psk` or `eap`.
 fn source(ours: &str, theirs: &str, secret: &str, files: BTreeMap<String, Secret>) -> GatewaySource {
     let authorities = if theirs == "cert" { "[authorities.bench]\nfile = \"ca.pem\"\n" } else { "" };
     let toml = format!(
@@ -104,64 +109,64 @@ ids = ["{CLIENT_ID}"]
     GatewaySource { toml, files }
 }
 
-/// As the words of swanctl.conf begin.
-pub fn word(kind: Kind) -> &'static str {
+/// Returns the key type's name, in the style of swanctl.conf.
+pub fn key_name(kind: KeyType) -> &'static str {
     match kind {
-        Kind::Rsa => "rsa-2048",
-        Kind::P256 => "ecdsa-256",
-        Kind::P384 => "ecdsa-384",
-        Kind::Ed25519 => "ed25519",
+        KeyType::Rsa => "rsa-2048",
+        KeyType::P256 => "ecdsa-256",
+        KeyType::P384 => "ecdsa-384",
+        KeyType::Ed25519 => "ed25519",
     }
 }
 
-pub fn key(kind: Kind) -> Result<KeyPair, String> {
+pub fn generate_key(kind: KeyType) -> Result<KeyPair, String> {
     let made = match kind {
-        Kind::Rsa => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
-        Kind::P256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
-        Kind::P384 => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
-        Kind::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
+        KeyType::Rsa => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
+        KeyType::P256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
+        KeyType::P384 => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
+        KeyType::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
     };
-    made.map_err(in_words)
+    made.map_err(describe_error)
 }
 
-/// The text that files have (RFC 7468).
+/// Encodes DER as PEM (RFC 7468).
 pub fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(der))
 }
 
-/// An authority that vouches for itself.
-struct Root {
+/// A self-signed CA.
+struct RootCa {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
 
-impl Root {
-    fn new() -> Result<Root, String> {
-        let key = key(Kind::P256)?;
+impl RootCa {
+    fn new() -> Result<RootCa, String> {
+        let key = generate_key(KeyType::P256)?;
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "pontoon bench");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let certificate = pem("CERTIFICATE", params.self_signed(&key).map_err(in_words)?.der());
-        Ok(Root { issuer: Issuer::new(params, key), certificate })
+        let certificate = pem("CERTIFICATE", params.self_signed(&key).map_err(describe_error)?.der());
+        Ok(RootCa { issuer: Issuer::new(params, key), certificate })
     }
 
-    /// A certificate for who has this name, and its key.
-    fn issue(&self, name: SanType, kind: Kind) -> Result<(String, String), String> {
-        let key = key(kind)?;
+    /// Issues a certificate for `name`, and returns it with its private key.
+    fn issue(&self, name: SanType, kind: KeyType) -> Result<(String, String), String> {
+        let key = generate_key(kind)?;
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![name];
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(in_words)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(describe_error)?;
         Ok((pem("CERTIFICATE", certificate.der()), pem("PRIVATE KEY", &key.serialize_der())))
     }
 }
 
-fn named<T: TryFrom<&'static str>>(name: &'static str) -> Result<T, String> {
-    name.try_into().map_err(|_| format!("{name} is no name for a certificate"))
+fn parse_name<T: TryFrom<&'static str>>(name: &'static str) -> Result<T, String> {
+    name.try_into().map_err(|_| format!("{name} is not a valid certificate name"))
 }
 
-fn in_words(error: rcgen::Error) -> String {
+fn describe_error(error: rcgen::Error) -> String {
     error.to_string()
 }
 
@@ -171,17 +176,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_lets_its_client_in_and_no_other() {
-        for method in Method::ALL {
-            let (source, guest) = method.prepare().unwrap();
+    fn every_method_accepts_only_its_own_client() {
+        for method in AuthMethod::ALL {
+            let (source, test_client) = method.prepare().unwrap();
             let mut gateway = Gateway::new(&source).unwrap();
             for count in 1..=2 {
-                let connected = gateway.connect(&guest).unwrap_or_else(|why| panic!("{method:?}: {why}"));
-                assert!(!connected.by_gateway.is_zero() && !connected.by_client.is_zero());
+                let connected =
+                    gateway.connect(&test_client).unwrap_or_else(|why| panic!("{method:?}: {why}"));
+                assert!(!connected.gateway_time.is_zero() && !connected.client_time.is_zero());
                 assert_eq!(gateway.records().count(), count);
             }
-            let (_, stranger) = method.prepare().unwrap();
-            assert!(gateway.connect(&stranger).is_err(), "{method:?}");
+            let (_, unauthorized) = method.prepare().unwrap();
+            assert!(gateway.connect(&unauthorized).is_err(), "{method:?}");
         }
     }
 }

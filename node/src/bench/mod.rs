@@ -1,14 +1,14 @@
-//! `pontoon bench`: figures of this machine, printed and never judged.
+//! `pontoon bench`: measures this machine and prints the results, without pass or fail thresholds.
 //!
 //! ```text
 //!   esp        packets of one tunnel, sealed and opened ────────────┐
-//!   ike        key exchanges, signatures, whole connects ───────────┴─ gateway: the engine in memory; proof: keys for it
-//!   handover   `pontoon demo`, some times over
+//!   ike        key exchanges, signatures, whole connects ───────────┴─ gateway: in-memory engine; authentication: keys
+//!   handover   `pontoon demo`, repeated
 //! ```
 //!
-//! It ends by itself: at its deadline with what there is by then, and where an algorithm does not work with the reason in
-//! the place of the figure. What costs more than this program alone, strongSwan beside it and the kernel's part, is
-//! measured by `cargo figures` in the source tree.
+//! The command always terminates. At the deadline it prints the results so far, and for an algorithm that fails it
+//! prints the reason instead of a result. `cargo figures` in the source tree measures what needs more than this
+//! program: the comparison with strongSwan, and the kernel's share.
 
 mod args;
 mod authentication;
@@ -18,77 +18,79 @@ mod handover;
 mod ike;
 pub mod results;
 
-pub use self::args::{BenchArgs, Measured};
-use crate::error::Fault;
+pub use self::args::{BenchArgs, BenchKind};
+use crate::error::UserError;
 use crate::output::Output;
 
-use results::{Limit, Taken};
+use results::{CaseResult, Deadline};
 
 const ROUNDS: u32 = 5;
-/// A handover takes seconds, with the cluster that is made for it.
+/// Default rounds for `handover`. Each takes seconds, including cluster set-up.
 const HANDOVERS: u32 = 10;
 
-pub fn run(args: &BenchArgs, out: &Output) -> Result<(), Fault> {
+pub fn run(args: &BenchArgs, out: &Output) -> Result<(), UserError> {
     if cfg!(debug_assertions) && !out.quiet {
-        out.warn("a development build: its figures say little");
+        out.warn("this is a development build; its results are not representative");
     }
-    let limit = Limit::after(args.deadline);
-    let rounds = args.rounds.unwrap_or(if args.what == Measured::Handover { HANDOVERS } else { ROUNDS });
-    let course = match args.what {
-        Measured::Esp => {
-            let (figures, course) = esp::measure(rounds, limit);
-            out.document(&figures, esp::Figures::text, esp::Figures::rows)?;
-            course
+    let limit = Deadline::after(args.deadline);
+    let rounds = args.rounds.unwrap_or(if args.what == BenchKind::Handover { HANDOVERS } else { ROUNDS });
+    let status = match args.what {
+        BenchKind::Esp => {
+            let (results, status) = esp::measure(rounds, limit);
+            out.document(&results, esp::EspResults::text, esp::EspResults::rows)?;
+            status
         }
-        Measured::Ike => {
-            let (figures, course) = ike::measure(rounds, limit);
-            out.document(&figures, ike::Figures::text, ike::Figures::rows)?;
-            course
+        BenchKind::Ike => {
+            let (results, status) = ike::measure(rounds, limit);
+            out.document(&results, ike::IkeResults::text, ike::IkeResults::rows)?;
+            status
         }
-        Measured::Handover => {
-            let (figures, course) = handover::measure(rounds, limit)?;
-            out.document(&figures, handover::Figures::text, handover::Figures::rows)?;
-            course
+        BenchKind::Handover => {
+            let (results, status) = handover::measure(rounds, limit)?;
+            out.document(&results, handover::HandoverResults::text, handover::HandoverResults::rows)?;
+            status
         }
     };
-    course.end()
+    status.into_result()
 }
 
-/// How it went.
+/// The outcome of a benchmark run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Course {
-    /// What has no figure although there was time.
-    broken: usize,
-    cut_off: bool,
+struct RunStatus {
+    /// Number of cases that failed for a reason other than the deadline.
+    failed: usize,
+    timed_out: bool,
 }
 
-impl Course {
-    fn of<C, const N: usize>(taken: &[Taken<C, N>]) -> Course {
-        let broken = taken.iter().filter(|taken| taken.costs.is_err() && !taken.cut_off).count();
-        Course { broken, cut_off: taken.iter().any(|taken| taken.cut_off) }
+impl RunStatus {
+    fn of<C, const N: usize>(taken: &[CaseResult<C, N>]) -> RunStatus {
+        let failed = taken.iter().filter(|taken| taken.costs.is_err() && !taken.timed_out).count();
+        RunStatus { failed, timed_out: taken.iter().any(|taken| taken.timed_out) }
     }
 
-    fn and(self, other: Course) -> Course {
-        Course { broken: self.broken + other.broken, cut_off: self.cut_off || other.cut_off }
+    fn merge(self, other: RunStatus) -> RunStatus {
+        RunStatus { failed: self.failed + other.failed, timed_out: self.timed_out || other.timed_out }
     }
 
-    /// The exit of the command. The figures are printed by then.
-    fn end(self) -> Result<(), Fault> {
+    /// Returns the command's exit status. Called after the results are printed.
+    fn into_result(self) -> Result<(), UserError> {
         match self {
-            Course { broken: 0, cut_off: false } => Ok(()),
-            Course { broken: 0, .. } => Err(Fault::timed_out("the deadline came before the last round")
-                .why("the figures are of the rounds until then")
-                .attempt("a later --deadline, or fewer --rounds")),
-            Course { broken, .. } => {
-                Err(Fault::failed(format!("{broken} of these did not work on this machine"))
-                    .why("the reason stands in the place of each figure"))
+            RunStatus { failed: 0, timed_out: false } => Ok(()),
+            RunStatus { failed: 0, .. } => {
+                Err(UserError::timed_out("the deadline passed before the last round")
+                    .why("the results cover only the completed rounds")
+                    .hint("a later --deadline, or fewer --rounds"))
+            }
+            RunStatus { failed, .. } => {
+                Err(UserError::failed(format!("{failed} of the benchmarks failed on this machine"))
+                    .why("the reason is shown in place of each result"))
             }
         }
     }
 }
 
-/// Figures and fault of a case, one of which there is.
-fn apart<T>(costs: Result<T, String>) -> (Option<T>, Option<String>) {
+/// Splits a case's result into its costs and its error, exactly one of which is present.
+fn split_result<T>(costs: Result<T, String>) -> (Option<T>, Option<String>) {
     match costs {
         Ok(costs) => (Some(costs), None),
         Err(fault) => (None, Some(fault)),
@@ -101,8 +103,9 @@ mod tests {
     use crate::error::Exit;
 
     #[test]
-    fn the_exit_tells_how_it_went() {
-        let exit = |broken, cut_off| Course { broken, cut_off }.end().map_err(|fault| fault.exit);
+    fn exit_code_reflects_run_status() {
+        let exit =
+            |failed, timed_out| RunStatus { failed, timed_out }.into_result().map_err(|fault| fault.exit);
         assert_eq!(exit(0, false), Ok(()));
         assert_eq!(exit(0, true), Err(Exit::TimedOut));
         assert_eq!(exit(2, true), Err(Exit::Failed));

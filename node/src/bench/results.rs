@@ -1,7 +1,7 @@
-//! What a figure is made of: processor time of this thread, taken in several rounds, and the middle of them.
+//! Benchmark measurement: the median of this thread's CPU time over several rounds.
 //!
-//! Processor time, since the machine may have other things to do. All cases are measured in turn, round by round, so that
-//! a slow minute is every case's. A case that does not work says why once, and the others go on.
+//! CPU time excludes other load on the machine. Each round measures every case, so a slow period affects all cases
+//! alike. A case that fails reports its error once, and the others continue.
 
 use std::time::{Duration, Instant};
 
@@ -9,125 +9,126 @@ use serde::Serialize;
 
 use crate::io::clock::thread_time;
 
-/// One figure of one round is taken over so much processor time...
-const ENOUGH: Duration = Duration::from_millis(20);
-/// ...and in no more laps than that: where the clock stands still it ends all the same.
-const LAPS_MAX: u32 = 1_000_000;
+/// CPU time to accumulate for one result in one round.
+const MEASURE_TIME: Duration = Duration::from_millis(20);
+/// Maximum samples per result, so that measuring ends even if the clock does not advance.
+const SAMPLES_MAX: u32 = 1_000_000;
 
-/// Something done so many times, and the processor time of all of them.
+/// A number of repetitions and their total CPU time.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lap {
+pub struct Sample {
     pub times: u64,
     pub took: Duration,
 }
 
-/// What one of a kind costs.
+/// The cost of one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Cost {
     pub cpu_us: f64,
-    /// On one core that does nothing else.
+    /// Operations per second on a dedicated core.
     pub per_second: f64,
 }
 
-/// A case with its figures, or why there are none.
+/// A case with its costs or its error.
 #[derive(Clone, Debug)]
-pub struct Taken<C, const N: usize> {
+pub struct CaseResult<C, const N: usize> {
     pub case: C,
     pub costs: Result<[Cost; N], String>,
-    /// The deadline came before its last round.
-    pub cut_off: bool,
+    /// The deadline passed before the case's last round.
+    pub timed_out: bool,
 }
 
-/// How long a benchmark may go on.
+/// The time at which a benchmark must stop.
 #[derive(Clone, Copy, Debug)]
-pub struct Limit(Instant);
+pub struct Deadline(Instant);
 
-impl Limit {
-    pub fn after(time: Duration) -> Limit {
+impl Deadline {
+    pub fn after(time: Duration) -> Deadline {
         let now = Instant::now();
-        // More than the clock can count is for ever, and so are thirty years.
-        Limit(now.checked_add(time).unwrap_or(now + Duration::from_secs(1_000_000_000)))
+        // If the addition overflows, about thirty years serves as no deadline.
+        Deadline(now.checked_add(time).unwrap_or(now + Duration::from_secs(1_000_000_000)))
     }
 
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 
-    pub fn is_over(&self) -> bool {
-        self.left().is_zero()
+    pub fn has_passed(&self) -> bool {
+        self.remaining().is_zero()
     }
 }
 
 impl Cost {
-    /// Of the median of several rounds, in microseconds; `None` when there was none.
-    pub fn of(rounds_us: &[f64]) -> Option<Cost> {
+    /// Returns the cost for the median of `rounds_us`, or `None` if it is empty.
+    pub fn from_rounds(rounds_us: &[f64]) -> Option<Cost> {
         let cpu_us = quantile(&sorted(rounds_us), 0.5)?;
         Some(Cost { cpu_us, per_second: 1e6 / cpu_us.max(1e-3) })
     }
 }
 
-/// Does something `times` times within one look at the clock.
-pub fn lap<T>(times: u64, work: impl FnOnce() -> T) -> (T, Lap) {
-    let begun = thread_time();
+/// Times `work`, which performs `times` operations.
+pub fn timed<T>(times: u64, work: impl FnOnce() -> T) -> (T, Sample) {
+    let started = thread_time();
     let result = work();
-    (result, Lap { times, took: thread_time().saturating_sub(begun) })
+    (result, Sample { times, took: thread_time().saturating_sub(started) })
 }
 
-/// Microseconds of one, over as many laps as it takes to know.
-pub fn each_us(mut next: impl FnMut() -> Result<Lap, String>) -> Result<f64, String> {
-    let mut all = Lap::default();
-    for _ in 0..LAPS_MAX {
-        let Lap { times, took } = next()?;
-        all = Lap { times: all.times + times, took: all.took + took };
-        if all.took >= ENOUGH {
+/// Returns the mean microseconds per operation, sampling for `MEASURE_TIME`.
+pub fn mean_us(mut next: impl FnMut() -> Result<Sample, String>) -> Result<f64, String> {
+    let mut all = Sample::default();
+    for _ in 0..SAMPLES_MAX {
+        let Sample { times, took } = next()?;
+        all = Sample { times: all.times + times, took: all.took + took };
+        if all.took >= MEASURE_TIME {
             break;
         }
     }
     Ok(all.took.as_secs_f64() * 1e6 / all.times.max(1) as f64)
 }
 
-/// Measures all cases in turn. `measure` gives microseconds.
-pub fn in_turn<C, const N: usize>(
+/// Measures all cases, interleaved by round. `measure` returns microseconds.
+pub fn measure_cases<C, const N: usize>(
     cases: impl IntoIterator<Item = C>,
     rounds: u32,
-    limit: Limit,
+    deadline: Deadline,
     measure: impl Fn(&C) -> Result<[f64; N], String>,
-) -> Vec<Taken<C, N>> {
+) -> Vec<CaseResult<C, N>> {
     let nothing = || std::array::from_fn::<Vec<f64>, N, _>(|_| Vec::new());
     let mut found: Vec<_> = cases.into_iter().map(|case| (case, Ok(nothing()))).collect();
     for _ in 0..rounds {
-        for (case, figures) in &mut found {
-            let Ok(series) = figures else { continue };
-            if limit.is_over() {
+        for (case, results) in &mut found {
+            let Ok(series) = results else { continue };
+            if deadline.has_passed() {
                 break;
             }
             match measure(case) {
-                Ok(taken) => series.iter_mut().zip(taken).for_each(|(series, figure)| series.push(figure)),
-                Err(why) => *figures = Err(why),
+                Ok(taken) => series.iter_mut().zip(taken).for_each(|(series, value)| series.push(value)),
+                Err(why) => *results = Err(why),
             }
         }
     }
-    let taken = |(case, figures): (C, Result<[Vec<f64>; N], String>)| {
-        let cut_off = figures.as_ref().is_ok_and(|series| series.iter().any(|it| it.len() < rounds as usize));
-        let costs = figures.and_then(|series| {
-            let costs: Option<Vec<Cost>> = series.iter().map(|rounds| Cost::of(rounds)).collect();
+    let taken = |(case, results): (C, Result<[Vec<f64>; N], String>)| {
+        let timed_out =
+            results.as_ref().is_ok_and(|series| series.iter().any(|it| it.len() < rounds as usize));
+        let costs = results.and_then(|series| {
+            let costs: Option<Vec<Cost>> = series.iter().map(|rounds| Cost::from_rounds(rounds)).collect();
             let costs = costs.and_then(|costs| costs.try_into().ok());
-            costs.ok_or_else(|| "the deadline came first".to_owned())
+            costs.ok_or_else(|| "not measured before the deadline".to_owned())
         });
-        Taken { case, costs, cut_off }
+        CaseResult { case, costs, timed_out }
     };
     found.into_iter().map(taken).collect()
 }
 
-/// In order, without what is not a number.
+/// Returns the finite values in ascending order.
 pub fn sorted(values: &[f64]) -> Vec<f64> {
     let mut sorted: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
     sorted.sort_by(f64::total_cmp);
     sorted
 }
 
-/// The `q` quantile (0 to 1) of what is in order: the smallest value that `q` of all do not exceed; the median of an
-/// even number is the mean of the two in the middle.
+/// Returns the `q` quantile (0 to 1) of sorted values: the smallest value that a fraction `q` of them do not exceed.
+/// The median of an even count is the mean of the two middle values.
 pub fn quantile(sorted: &[f64], q: f64) -> Option<f64> {
     let middle = sorted.len() / 2;
     if q == 0.5 && !sorted.is_empty() && sorted.len().is_multiple_of(2) {
@@ -154,38 +155,40 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_work_is_told_once_and_the_others_go_on() {
-        let asked = RefCell::new(Vec::new());
+    fn failed_case_is_reported_once_and_others_continue() {
+        let calls = RefCell::new(Vec::new());
         let measure = |case: &&'static str| {
-            let mut asked = asked.borrow_mut();
-            asked.push(*case);
-            if *case == "broken" { Err("it is broken".to_owned()) } else { Ok([asked.len() as f64]) }
+            let mut calls = calls.borrow_mut();
+            calls.push(*case);
+            if *case == "broken" { Err("it is broken".to_owned()) } else { Ok([calls.len() as f64]) }
         };
         let cases = ["one", "broken", "two"];
-        let taken = in_turn(cases, 3, Limit::after(Duration::from_secs(60)), measure);
-        assert_eq!(*asked.borrow(), ["one", "broken", "two", "one", "two", "one", "two"]);
+        let taken = measure_cases(cases, 3, Deadline::after(Duration::from_secs(60)), measure);
+        assert_eq!(*calls.borrow(), ["one", "broken", "two", "one", "two", "one", "two"]);
         assert_eq!(taken[0].costs, Ok([Cost { cpu_us: 4.0, per_second: 250_000.0 }]));
         assert_eq!(taken[1].costs, Err("it is broken".to_owned()));
-        assert!(taken.iter().all(|taken| !taken.cut_off));
-        let none = in_turn(cases, 3, Limit::after(Duration::ZERO), measure);
-        let cut_off =
-            |taken: &Taken<_, 1>| taken.cut_off && taken.costs == Err("the deadline came first".into());
-        assert!(none.iter().all(cut_off));
+        assert!(taken.iter().all(|taken| !taken.timed_out));
+        let none = measure_cases(cases, 3, Deadline::after(Duration::ZERO), measure);
+        let timed_out = |taken: &CaseResult<_, 1>| {
+            taken.timed_out && taken.costs == Err("not measured before the deadline".into())
+        };
+        assert!(none.iter().all(timed_out));
     }
 
-    /// However little a lap takes, and even where no time passes for the thread.
+    /// Measuring ends even if samples take no CPU time.
     #[test]
-    fn a_figure_ends_by_itself() {
-        let mut laps = 0;
-        let standing = || {
-            laps += 1;
-            Ok(Lap { times: 1, took: Duration::ZERO })
+    fn measurement_always_terminates() {
+        let mut samples = 0;
+        let stalled = || {
+            samples += 1;
+            Ok(Sample { times: 1, took: Duration::ZERO })
         };
-        assert_eq!(each_us(standing), Ok(0.0));
-        assert_eq!(laps, LAPS_MAX);
-        let slow = || Ok(Lap { times: 2, took: Duration::from_millis(30) });
-        assert_eq!(each_us(slow), Ok(15_000.0));
-        let (sum, lap) = lap(7, || (0..1_000_000u64).fold(0, |sum, next| std::hint::black_box(sum ^ next)));
-        assert!(lap.times == 7 && lap.took > Duration::ZERO, "{sum}");
+        assert_eq!(mean_us(stalled), Ok(0.0));
+        assert_eq!(samples, SAMPLES_MAX);
+        let slow = || Ok(Sample { times: 2, took: Duration::from_millis(30) });
+        assert_eq!(mean_us(slow), Ok(15_000.0));
+        let (sum, sample) =
+            timed(7, || (0..1_000_000u64).fold(0, |sum, next| std::hint::black_box(sum ^ next)));
+        assert!(sample.times == 7 && sample.took > Duration::ZERO, "{sum}");
     }
 }

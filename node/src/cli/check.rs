@@ -1,4 +1,5 @@
-//! `pontoon check FILE`: every mistake of a node.toml, gateway.toml or swanctl.conf at once. Changes nothing, asks no daemon.
+//! `pontoon check FILE`: reports all errors in a node.toml, gateway.toml or swanctl.conf. Changes nothing and needs no
+//! daemon.
 
 use std::path::{Path, PathBuf};
 
@@ -6,16 +7,16 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use super::Context;
-use crate::api::word;
+use crate::api::variant_name;
 use crate::config::{GatewaySource, Report};
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::Rows;
 
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// A node.toml, a gateway.toml or a swanctl.conf
     pub file: PathBuf,
-    /// What kind of file it is, where it cannot be told
+    /// The file type, if it cannot be detected
     #[arg(long, value_enum)]
     pub kind: Option<Kind>,
 }
@@ -30,17 +31,17 @@ pub enum Kind {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Checked {
+pub struct CheckReport {
     pub file: String,
     pub kind: Kind,
     pub errors: usize,
     pub warnings: usize,
-    pub diagnostics: Vec<Found>,
+    pub diagnostics: Vec<CheckDiagnostic>,
 }
 
 #[derive(Debug, Serialize)]
-pub struct Found {
-    /// Where it is not the file that was asked for, but one that this includes.
+pub struct CheckDiagnostic {
+    /// Set if the diagnostic is in an included file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
     pub level: String,
@@ -51,14 +52,14 @@ pub struct Found {
     pub help: Option<String>,
 }
 
-pub fn execute(args: &CheckArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: &CheckArgs, context: &Context) -> Result<Exit, UserError> {
     let (kind, report) = examine(&args.file, args.kind)?;
     let colour = context.out.colour;
-    context.out.document(&checked(kind, &report), |_| drawing(&report, colour), rows)?;
+    context.out.document(&checked(kind, &report), |_| render_report(&report, colour), rows)?;
     Ok(if report.has_errors() { Exit::Usage } else { Exit::Done })
 }
 
-pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report), Fault> {
+pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report), UserError> {
     let kind = match kind {
         Some(kind) => kind,
         None => guess(path, &crate::config::read_text(path)?),
@@ -69,7 +70,7 @@ pub fn examine(path: &Path, kind: Option<Kind>) -> Result<(Kind, Report), Fault>
     }
 }
 
-/// By what only one of the two files has, then by its name.
+/// Detects the file type by keys that only one type has, then by the file name.
 fn guess(path: &Path, text: &str) -> Kind {
     const NODE: [&str; 7] =
         ["[outside", "[inside", "[control", "[storage", "[timing", "advertise", "data_dir"];
@@ -87,21 +88,21 @@ fn guess(path: &Path, text: &str) -> Kind {
     }
 }
 
-pub fn drawing(report: &Report, colour: bool) -> String {
+pub fn render_report(report: &Report, colour: bool) -> String {
     let end = if report.has_errors() { ". Nothing was changed." } else { "" };
     format!("{}{}: {}{end}\n", report.render(colour), report.name, report.summary())
 }
 
-pub fn checked(kind: Kind, report: &Report) -> Checked {
+pub fn checked(kind: Kind, report: &Report) -> CheckReport {
     let diagnostics = report
         .diagnostics
         .iter()
         .map(|diagnostic| {
             let (line, column) = report.position(diagnostic);
             let file = report.file(diagnostic);
-            Found {
+            CheckDiagnostic {
                 file: (file != report.name).then(|| file.to_owned()),
-                level: word(&diagnostic.level),
+                level: variant_name(&diagnostic.level),
                 code: diagnostic.code.name().to_owned(),
                 line,
                 column,
@@ -110,7 +111,7 @@ pub fn checked(kind: Kind, report: &Report) -> Checked {
             }
         })
         .collect();
-    Checked {
+    CheckReport {
         file: report.name.clone(),
         kind,
         errors: report.errors(),
@@ -119,7 +120,7 @@ pub fn checked(kind: Kind, report: &Report) -> Checked {
     }
 }
 
-fn rows(checked: &Checked) -> Rows {
+fn rows(checked: &CheckReport) -> Rows {
     let mut rows = Rows::new(&["level", "code", "line", "column", "text", "help"]);
     for found in &checked.diagnostics {
         rows.push(vec![

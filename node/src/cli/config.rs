@@ -1,5 +1,5 @@
-//! `pontoon config`: the replicated gateway configuration. `apply` and `diff` read the file and what it names here, on
-//! the machine of the user; the daemon sees text and octets.
+//! `pontoon config`: the replicated gateway configuration. `apply` and `diff` read the file and the files that it
+//! references in the CLI process; the daemon receives only their contents.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,46 +13,46 @@ use crate::api::{
 use crate::config::GatewaySource;
 use crate::control::Call;
 use crate::control::wire::WireSource;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
 /// The default timeout of `apply` and `rollback`: long enough for the daemon to name the nodes that do not confirm.
-const CHANGE_WITHIN: Duration = Duration::from_secs(15);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// What is in force; secrets as fingerprints
+    /// Show the current configuration, with secrets as fingerprints
     Show {
-        /// An older revision
+        /// Show this revision instead
         #[arg(long, value_name = "REV")]
         revision: Option<u64>,
     },
-    /// What a file would change
+    /// Show what applying a file would change
     Diff {
         /// A gateway.toml or a swanctl.conf
         file: PathBuf,
     },
-    /// Put a file in force on all nodes
+    /// Apply a file on all nodes
     Apply {
         /// A gateway.toml or a swanctl.conf
         file: PathBuf,
-        /// Kept with the revision
+        /// Comment to store with the revision
         #[arg(long, value_name = "TEXT")]
         comment: Option<String>,
-        /// Only if this revision is in force
+        /// Apply only if this is the current revision
         #[arg(long, value_name = "REV")]
         if_revision: Option<u64>,
     },
-    /// Revisions, newest first
+    /// List revisions, newest first
     History,
-    /// Put an older revision in force again, as a new one
+    /// Reapply an older revision as a new one
     Rollback {
-        /// As `config history` lists them
+        /// The revision number, as listed by `config history`
         revision: u64,
     },
 }
 
-pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserError> {
     match command {
         ConfigCommand::Show { revision } => {
             let shown: ConfigShown = context.call(Call::ConfigShow { revision })?;
@@ -80,19 +80,19 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, Fault>
     Ok(Exit::Done)
 }
 
-fn change(call: Call, context: &Context) -> Result<ConfigApplied, Fault> {
-    context.client()?.call(call, context.global.timeout.unwrap_or(CHANGE_WITHIN))
+fn change(call: Call, context: &Context) -> Result<ConfigApplied, UserError> {
+    context.client()?.call(call, context.global.timeout.unwrap_or(CHANGE_TIMEOUT))
 }
 
-/// Reads and checks a file; mistakes and warnings go to stderr, and a mistake ends the command.
-fn load(path: &Path, context: &Context) -> Result<WireSource, Fault> {
+/// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error.
+fn load(path: &Path, context: &Context) -> Result<WireSource, UserError> {
     let loaded = GatewaySource::load(path)?;
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
         context.out.warn(&report.render(context.out.colour_errors));
     }
     if report.has_errors() {
-        return Err(Fault::usage(format!("{}: {}. Nothing was changed.", report.name, report.summary())));
+        return Err(UserError::usage(format!("{}: {}. Nothing was changed.", report.name, report.summary())));
     }
     Ok(loaded.source.into())
 }
@@ -104,11 +104,11 @@ pub fn show(shown: &ConfigShown) -> String {
         Some(about) => format!("# {}\n", about_line(about)),
     };
     if !shown.confirmed {
-        text.push_str("# as far as this node knows: no majority has confirmed it\n");
+        text.push_str("# possibly out of date: not confirmed by a majority\n");
     }
     for file in &shown.files {
         text.push_str(&format!(
-            "# file {:?}: {} octets, fingerprint {}\n",
+            "# file {:?}: {} bytes, fingerprint {}\n",
             file.name, file.octets, file.fingerprint
         ));
     }
@@ -148,7 +148,7 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
     };
     let notices: String = applied.notices.iter().map(|notice| format!("note:  {notice}\n")).collect();
     format!(
-        "{}{}: revision {} is in force on all live nodes{origin}\n{}{notices}{undo}",
+        "{}{}: revision {} is active on all live nodes{origin}\n{}{notices}{undo}",
         changes(&applied.changes),
         counted(applied.changes.len()),
         revision.revision,
@@ -161,10 +161,10 @@ fn impact_text(impact: Option<ConfigImpact>) -> String {
     let count = |n: u64, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
     let children = match impact.children_ended {
         0 => String::new(),
-        n => format!(" and {} of other tunnels", count(n, "child SA")),
+        n => format!(" and {} of other tunnels", count(n, "Child SA")),
     };
     format!(
-        "ends {}{children}; keeps {} authenticated with a secret that it replaces\n",
+        "closes {}{children}; keeps {} authenticated with a replaced secret\n",
         count(impact.tunnels_ended, "tunnel"),
         count(impact.tunnels_with_replaced_secret, "tunnel")
     )

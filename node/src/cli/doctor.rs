@@ -1,7 +1,7 @@
-//! `pontoon doctor`: is this host fit for it? Each line is ok, a warning or a failure, with what to do.
+//! `pontoon doctor`: checks the host requirements. Each line is ok, a warning or a failure, with a suggested fix.
 //!
-//! It only looks, and asks no daemon: what it measures is in the places where the daemon would work. With a node.toml
-//! it looks at the devices and directories of that, without one at the defaults.
+//! It changes nothing and needs no daemon. It checks the devices and directories named in `node.toml`, or the defaults
+//! if there is no such file.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -16,28 +16,28 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::Context;
 use crate::config::NodeConfig;
 use crate::daemon::steering_config;
-use crate::error::{Exit, Fault, StartError};
+use crate::error::{Exit, StartError, UserError};
 use crate::output::Rows;
 use crate::steering::requirements::{self, Requirement};
 
 const DEFAULT_CONFIG: &str = "/etc/pontoon/node.toml";
 const DEFAULT_DATA_DIR: &str = "/var/lib/pontoon";
-/// Writes with fdatasync, each as long as a small log entry.
+/// Number and size of the fdatasync test writes. Each is about as long as a small log entry.
 const SYNC_ROUNDS: usize = 200;
 const SYNC_OCTETS: usize = 512;
-/// All rounds together stop here, on a disk that is slow enough to tell.
+/// Time limit for all rounds, which only a slow disk reaches.
 const SYNC_BUDGET: Duration = Duration::from_secs(3);
-/// An IKE reply waits for one of these: beyond it clients notice.
+/// Latency above which clients notice, since an IKE reply waits for one fdatasync.
 const SYNC_P99_MS: f64 = 20.0;
 /// The protocol number of ESP.
 const ESP: i32 = 50;
 
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// This machine's configuration [default: /etc/pontoon/node.toml where there is one]
+    /// The node configuration [default: /etc/pontoon/node.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Exit with 8 on warnings too
+    /// Exit with code 8 if there are warnings
     #[arg(long)]
     pub strict: bool,
 }
@@ -65,7 +65,7 @@ pub struct Findings {
     pub failures: usize,
 }
 
-pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> {
     let mut checks = Vec::new();
     let config = configuration(args.config.as_deref(), &mut checks)?;
     let running = std::os::unix::net::UnixStream::connect(
@@ -116,7 +116,7 @@ pub fn text(findings: &Findings) -> String {
     }
     let plural = |n: usize, noun: &str| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
     text.push_str(&match (findings.warnings, findings.failures) {
-        (0, 0) => "this host is fit for it\n".to_owned(),
+        (0, 0) => "all checks passed\n".to_owned(),
         (warnings, failures) => format!("{}, {}\n", plural(warnings, "warning"), plural(failures, "failure")),
     });
     text
@@ -134,10 +134,10 @@ fn fail(name: &'static str, text: impl Into<String>, fix: impl Into<String>) -> 
     Check { name, state: State::Fail, text: text.into(), fix: Some(fix.into()) }
 }
 
-/// A fault as a line: what, and the first thing to try.
-fn failed(name: &'static str, fault: Fault) -> Check {
-    let fix = fault.tries.into_iter().next().or(fault.why).unwrap_or_default();
-    fail(name, fault.what, fix)
+/// Converts an error to a failed check, with its first hint as the fix.
+fn failed(name: &'static str, error: UserError) -> Check {
+    let fix = error.tries.into_iter().next().or(error.why).unwrap_or_default();
+    fail(name, error.what, fix)
 }
 
 fn required(name: &'static str, requirement: Requirement) -> Check {
@@ -148,7 +148,7 @@ fn required(name: &'static str, requirement: Requirement) -> Check {
     }
 }
 
-fn configuration(given: Option<&Path>, checks: &mut Vec<Check>) -> Result<Option<NodeConfig>, Fault> {
+fn configuration(given: Option<&Path>, checks: &mut Vec<Check>) -> Result<Option<NodeConfig>, UserError> {
     let path = match given {
         Some(path) => path,
         None if Path::new(DEFAULT_CONFIG).exists() => Path::new(DEFAULT_CONFIG),
@@ -166,7 +166,7 @@ fn configuration(given: Option<&Path>, checks: &mut Vec<Check>) -> Result<Option
 fn tun() -> Check {
     match fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun") {
         Ok(_) => ok("tun", "/dev/net/tun can be opened"),
-        Err(error) => failed("tun", StartError::tun("pontoon0", error).fault()),
+        Err(error) => failed("tun", StartError::tun("pontoon0", error).user_error()),
     }
 }
 
@@ -184,46 +184,50 @@ fn udp_port(port: u16, running: bool) -> Check {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && running => {
             ok("ports", format!("UDP port {port} is in use, and pontoon is running"))
         }
-        Err(error) => failed("ports", StartError::bind(address, "udp", error).fault()),
+        Err(error) => failed("ports", StartError::bind(address, "udp", error).user_error()),
     }
 }
 
-/// Measures what a commit costs where the log will be.
+/// Measures the fdatasync latency of the file system that will hold the log.
 fn fsync(data_dir: &Path) -> Check {
-    let place = data_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
-    let shown = place.display();
-    match fsync_times(place) {
+    let dir = data_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
+    let shown = dir.display();
+    match fsync_times(dir) {
         Ok(mut times) if !times.is_empty() => {
             times.sort_by(f64::total_cmp);
             let at = |share: f64| times[((times.len() - 1) as f64 * share).round() as usize];
             let (p50, p99) = (at(0.5), at(0.99));
             let text = format!("fdatasync in {shown}: p50 {p50:.1} ms, p99 {p99:.1} ms");
             if p99 > SYNC_P99_MS {
-                warn("fsync", text, "use a disk with power-loss protection; every IKE reply waits for one")
+                warn(
+                    "fsync",
+                    text,
+                    "use a disk with power-loss protection; every IKE reply waits for an fdatasync",
+                )
             } else {
                 ok("fsync", text)
             }
         }
         Ok(_) => fail("fsync", format!("cannot measure fdatasync in {shown}"), "use another data_dir"),
-        Err(error) => failed("fsync", StartError::file(place, "write to", error).fault()),
+        Err(error) => failed("fsync", StartError::file(dir, "write to", error).user_error()),
     }
 }
 
-/// In milliseconds.
-fn fsync_times(place: &Path) -> io::Result<Vec<f64>> {
-    struct Gone(PathBuf);
-    impl Drop for Gone {
+/// Returns the duration of each write and fdatasync in milliseconds.
+fn fsync_times(dir: &Path) -> io::Result<Vec<f64>> {
+    struct RemoveOnDrop(PathBuf);
+    impl Drop for RemoveOnDrop {
         fn drop(&mut self) {
-            // Left behind it is an empty nuisance, no harm.
+            // A leftover file is harmless.
             let _ = fs::remove_file(&self.0);
         }
     }
-    let path = place.join(format!(".pontoon-doctor-{}", std::process::id()));
+    let path = dir.join(format!(".pontoon-doctor-{}", std::process::id()));
     let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&path)?;
-    let _gone = Gone(path);
-    let begun = Instant::now();
+    let _gone = RemoveOnDrop(path);
+    let started = Instant::now();
     let mut times = Vec::with_capacity(SYNC_ROUNDS);
-    while times.len() < SYNC_ROUNDS && begun.elapsed() < SYNC_BUDGET {
+    while times.len() < SYNC_ROUNDS && started.elapsed() < SYNC_BUDGET {
         let start = Instant::now();
         file.write_all(&[0x5a; SYNC_OCTETS])?;
         file.sync_data()?;
@@ -233,11 +237,11 @@ fn fsync_times(place: &Path) -> io::Result<Vec<f64>> {
 }
 
 fn link(device: &str) -> Check {
-    // Unlike /sys, this shows the network namespace of whoever looks.
+    // Unlike /sys, this reflects the network namespace of the calling process.
     if !Path::new("/proc/sys/net/ipv4/conf").join(device).exists() {
         return fail(
             "devices",
-            format!("there is no device {device}"),
+            format!("device {device} does not exist"),
             "ip link   (lists the devices of this host)",
         );
     }
@@ -245,7 +249,7 @@ fn link(device: &str) -> Check {
         Some("down" | "lowerlayerdown") => {
             fail("devices", format!("the device {device} is down"), format!("ip link set {device} up"))
         }
-        _ => ok("devices", format!("the device {device} is there")),
+        _ => ok("devices", format!("the device {device} exists")),
     }
 }
 
@@ -257,7 +261,7 @@ fn rows(findings: &Findings) -> Rows {
     let mut rows = Rows::new(&["state", "name", "text", "fix"]);
     for check in &findings.checks {
         rows.push(vec![
-            crate::api::word(&check.state),
+            crate::api::variant_name(&check.state),
             check.name.to_owned(),
             check.text.clone(),
             check.fix.clone().unwrap_or_default(),
@@ -271,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_and_a_missing_disk() {
+    fn checks_handle_used_port_and_missing_data_dir() {
         let held = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
         let port = held.local_addr().unwrap().port();
         assert_eq!(udp_port(port, false).state, State::Fail);
@@ -281,16 +285,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let check = fsync(&dir.path().join("not/there/yet"));
         assert_ne!(check.state, State::Fail, "{}", check.text);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left behind");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "the test file is removed");
     }
 
     #[test]
-    fn the_last_line_counts() {
+    fn summary_counts_warnings_and_failures() {
         let checks = vec![ok("a", "well"), warn("b", "so so", "mend it"), fail("c", "bad", "do it")];
         assert_eq!(
             text(&findings(checks)),
             "ok    well\nwarn  so so\n      -> mend it\nfail  bad\n      -> do it\n1 warning, 1 failure\n"
         );
-        assert_eq!(text(&findings(vec![ok("a", "well")])), "ok    well\nthis host is fit for it\n");
+        assert_eq!(text(&findings(vec![ok("a", "well")])), "ok    well\nall checks passed\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `pontoon drain` and `pontoon undrain`: takes the segments off a node without losing a packet, and gives them back.
+//! `pontoon drain` and `pontoon undrain`: move all segments off a node without packet loss, and allow them back.
 
 use std::time::Duration;
 
@@ -8,28 +8,28 @@ use super::{Context, duration};
 use crate::api::{Drained, Undrained};
 use crate::config::units::grouped;
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::Rows;
 
-/// What the answer may take beyond the drain itself.
+/// Extra time allowed for the reply after the deadline.
 const MARGIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct DrainArgs {
-    /// Name or id; this node when absent
+    /// Node name or id [default: this node]
     pub node: Option<String>,
-    /// How long it may take; afterwards it goes on by itself
+    /// Time to wait; afterwards the drain continues in the background
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
     pub deadline: Duration,
 }
 
 #[derive(Debug, Args)]
 pub struct UndrainArgs {
-    /// Name or id; this node when absent
+    /// Node name or id [default: this node]
     pub node: Option<String>,
 }
 
-pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, UserError> {
     let deadline_ms = u64::try_from(args.deadline.as_millis()).unwrap_or(u64::MAX);
     let call = Call::Drain { node: args.node, deadline_ms };
     let drained: Drained = context.client()?.call(call, args.deadline + MARGIN)?;
@@ -37,7 +37,7 @@ pub fn drain(args: DrainArgs, context: &Context) -> Result<Exit, Fault> {
     Ok(Exit::Done)
 }
 
-pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn undrain(args: UndrainArgs, context: &Context) -> Result<Exit, UserError> {
     let undrained: Undrained = context.call(Call::Undrain { node: args.node })?;
     context.out.document(&undrained, undrained_text, |it| {
         Rows::pairs(vec![("node", it.node.clone()), ("drained", it.drained.to_string())])
@@ -50,18 +50,18 @@ pub fn drained_text(drained: &Drained) -> String {
     let shares: Vec<String> =
         owners.iter().map(|share| format!("{} has {}", share.node, grouped(share.segments.into()))).collect();
     let moved = match segments {
-        0 => format!("{node} owned nothing"),
+        0 => format!("{node} owned no segments"),
         1 => format!("1 segment moved in {:.1} s", *took_ms as f64 / 1e3),
         n => format!("{} segments moved in {:.1} s", grouped((*n).into()), *took_ms as f64 / 1e3),
     };
     let after = match (safe_to_stop, spare_without) {
-        (false, _) => "Do not stop it: without its vote the cluster stops".to_owned(),
-        (true, 0) => "Safe to stop it: the cluster then may lose no further node".to_owned(),
-        (true, 1) => "Safe to stop it: the cluster then may lose one more node".to_owned(),
-        (true, n) => format!("Safe to stop it: the cluster then may lose {n} more nodes"),
+        (false, _) => "Do not stop it: the cluster would lose its quorum".to_owned(),
+        (true, 0) => "Safe to stop it: the cluster then tolerates no further failure".to_owned(),
+        (true, 1) => "Safe to stop it: the cluster then tolerates one more failure".to_owned(),
+        (true, n) => format!("Safe to stop it: the cluster then tolerates {n} more failures"),
     };
     format!(
-        "{moved}; {}\n{node} owns nothing and still votes. {after}.\nundo:  pontoon undrain {node}\n",
+        "{moved}; {}\n{node} owns no segments and still votes. {after}.\nundo:  pontoon undrain {node}\n",
         shares.join(", ")
     )
 }
@@ -79,7 +79,7 @@ fn drained_rows(drained: &Drained) -> Rows {
 pub fn undrained_text(undrained: &Undrained) -> String {
     let node = &undrained.node;
     match undrained.drained {
-        true => format!("{node} takes its share of the segments again\nundo:  pontoon drain {node}\n"),
+        true => format!("{node} will own segments again\nundo:  pontoon drain {node}\n"),
         false => format!("{node} was not drained; nothing was done\n"),
     }
 }

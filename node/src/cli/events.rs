@@ -1,4 +1,4 @@
-//! `pontoon events`: what happened on this node, one line each; `-f` goes on until interrupted.
+//! `pontoon events`: prints this node's events, one per line. `-f` continues until interrupted.
 
 use std::ops::ControlFlow;
 
@@ -7,21 +7,21 @@ use serde_json::{Map, Value};
 
 use super::Context;
 use crate::api::SCHEMA;
-use crate::error::{Exit, Fault};
-use crate::observe::line_of;
+use crate::error::{Exit, UserError};
+use crate::observe::format_event_line;
 use crate::output::Format;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Go on with what comes
+    /// Keep printing new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Only these kinds
+    /// Show only these kinds of event
     #[arg(long, value_delimiter = ',', value_parser = ["handover", "ike", "raft", "config", "health"])]
     pub kind: Vec<String>,
 }
 
-pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, UserError> {
     let mut client = context.client()?;
     if context.out.format == Format::Tsv {
         context.out.print("at\tkind\twhat\ttext")?;
@@ -39,14 +39,14 @@ pub fn execute(args: &EventsArgs, context: &Context) -> Result<Exit, Fault> {
 pub fn line(event: &Map<String, Value>, format: Format) -> String {
     let text = |key: &str| event.get(key).and_then(Value::as_str).unwrap_or("-").to_owned();
     match format {
-        // One object a line, so that a follower can read them as they come.
+        // One object per line, so that a consumer can parse events as they arrive.
         Format::Json => {
             let mut object = Map::new();
             object.insert("schema".into(), SCHEMA.into());
             object.extend(event.clone());
             Value::Object(object).to_string()
         }
-        Format::Tsv => [text("at"), text("kind"), text("what"), line_of(event)].join("\t"),
-        Format::Table => format!("{}  {}", text("at"), line_of(event)),
+        Format::Tsv => [text("at"), text("kind"), text("what"), format_event_line(event)].join("\t"),
+        Format::Table => format!("{}  {}", text("at"), format_event_line(event)),
     }
 }

@@ -1,20 +1,20 @@
-//! `pontoon initiate`: a connection of which we are the initiator.
+//! `pontoon initiate`: starts a connection with the gateway as the initiator.
 
 use clap::Args;
 
 use super::Context;
 use crate::api::Initiated;
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
 #[derive(Debug, Args)]
 pub struct InitiateArgs {
-    /// As in [connections.NAME]
+    /// The connection name, as in [connections.NAME]
     pub connection: String,
 }
 
-pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: InitiateArgs, context: &Context) -> Result<Exit, UserError> {
     let initiated: Initiated = context.call(Call::Initiate { connection: args.connection })?;
     context.out.document(&initiated, text, rows)?;
     Ok(Exit::Done)
@@ -24,7 +24,7 @@ pub fn text(initiated: &Initiated) -> String {
     let Initiated { connection, peer_id, spi, .. } = initiated;
     match initiated.initiated {
         true => format!("{connection} is up: IKE SA {spi} with {peer_id}\nundo:  pontoon terminate {spi}\n"),
-        false => format!("{connection} was up already: IKE SA {spi} with {peer_id}\n"),
+        false => format!("{connection} was already up: IKE SA {spi} with {peer_id}\n"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `pontoon token create` and `pontoon join`: a node gets into a cluster.
+//! `pontoon token create` and `pontoon join`: add a node to a cluster.
 
 use std::io::IsTerminal;
 use std::sync::mpsc;
@@ -7,39 +7,39 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Context, duration};
-use crate::api::{JoinProgress, Joined, TokenCreated, Vote, word};
+use crate::api::{JoinProgress, Joined, TokenCreated, Vote, variant_name};
 use crate::cluster::replication::Lag;
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Format, Rows};
 
-/// How often the progress of a join is looked at.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Interval for polling the progress of a join.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often progress is printed.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Interval for printing progress.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Without `--deadline`, how long a join may make no progress.
-const STALLED_AFTER: Duration = Duration::from_secs(120);
+/// Maximum time without progress, if `--deadline` is not given.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The daemon answers a join only after the catch-up, so the call itself has no effective limit.
 const UNLIMITED: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Debug, Subcommand)]
 pub enum Token {
-    /// Print one join token
+    /// Create and print a join token
     Create(TokenArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct TokenArgs {
-    /// How long it is valid
+    /// Lifetime of the token
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     pub ttl: Duration,
-    /// How many nodes may use it
+    /// Number of nodes that may use the token
     #[arg(long, default_value_t = 1)]
     pub uses: u32,
-    /// What a node becomes
+    /// Role of the nodes that join with the token
     #[arg(long, value_enum, default_value_t = Role::Voter)]
     pub role: Role,
 }
@@ -52,18 +52,18 @@ pub enum Role {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Any member, as HOST:PORT
+    /// The address of any member, as HOST:PORT
     pub address: String,
-    /// As `token create` printed it
+    /// The token printed by `token create`
     #[arg(long)]
     pub token: String,
-    /// How long it may take until the node is a caught-up voter; afterwards it goes on by itself [default: until
-    /// it makes no progress for 120s]
+    /// Time to wait for the node to catch up; afterwards the join continues in the background [default: until it makes
+    /// no progress for 120s]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub deadline: Option<Duration>,
 }
 
-pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, Fault> {
+pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, UserError> {
     let role = match args.role {
         Role::Voter => Vote::Voter,
         Role::Learner => Vote::Learner,
@@ -79,11 +79,11 @@ pub fn token(Token::Create(args): Token, context: &Context) -> Result<Exit, Faul
     Ok(Exit::Done)
 }
 
-pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, Fault> {
-    let for_people = context.global.output == Format::Table || std::io::stderr().is_terminal();
-    let report = for_people && !context.global.quiet;
-    let begun = Instant::now();
-    let (mut advanced_at, mut reported_at, mut best) = (begun, begun, BestProgress::default());
+pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, UserError> {
+    let is_interactive = context.global.output == Format::Table || std::io::stderr().is_terminal();
+    let report = is_interactive && !context.global.quiet;
+    let started = Instant::now();
+    let (mut advanced_at, mut reported_at, mut best) = (started, started, BestProgress::default());
     let mut client = context.client()?;
     let call = Call::Join { address: args.address, token: args.token };
     let (sender, answer) = mpsc::channel();
@@ -91,11 +91,11 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, Fault> {
     let mut joined = None;
     loop {
         match joined {
-            None => joined = answer.recv_timeout(LOOK_AGAIN).ok().transpose()?,
-            Some(_) => std::thread::sleep(LOOK_AGAIN),
+            None => joined = answer.recv_timeout(POLL_INTERVAL).ok().transpose()?,
+            Some(_) => std::thread::sleep(POLL_INTERVAL),
         }
         // A daemon that cannot start its actors exits; its answer to the join has the reason.
-        let reason = |fault| answer.recv_timeout(REPORT_EVERY).ok().and_then(Result::err).unwrap_or(fault);
+        let reason = |error| answer.recv_timeout(REPORT_INTERVAL).ok().and_then(Result::err).unwrap_or(error);
         let progress: JoinProgress = context.call(Call::JoinProgress).map_err(reason)?;
         if let Some(joined) = joined.as_ref().filter(|_| progress.caught_up) {
             context.out.document(joined, joined_text, joined_rows)?;
@@ -104,25 +104,25 @@ pub fn join(args: JoinArgs, context: &Context) -> Result<Exit, Fault> {
         if best.update(&progress) {
             advanced_at = Instant::now();
         }
-        if report && reported_at.elapsed() >= REPORT_EVERY {
+        if report && reported_at.elapsed() >= REPORT_INTERVAL {
             eprintln!("this node {}", progress_text(&progress));
             reported_at = Instant::now();
         }
         let expired = match args.deadline {
-            Some(deadline) => begun.elapsed() >= deadline,
-            None => advanced_at.elapsed() >= STALLED_AFTER,
+            Some(deadline) => started.elapsed() >= deadline,
+            None => advanced_at.elapsed() >= STALL_TIMEOUT,
         };
         if expired {
-            return Err(Fault::timed_out("this node has not caught up with the cluster yet")
+            return Err(UserError::timed_out("this node has not caught up with the cluster yet")
                 .why(format!("it {}; the daemon continues the join", progress_text(&progress)))
-                .attempt("pontoon members")
-                .attempt("the same command again, which waits on"));
+                .hint("pontoon members")
+                .hint("run the same command again to keep waiting"));
         }
     }
 }
 
-/// The furthest that a join has come. A transfer that keeps restarting, or a learner that follows the log without being
-/// promoted, makes no progress by this measure.
+/// The best progress of a join so far. A transfer that keeps restarting, or a learner that follows the log without
+/// being promoted, makes no progress by this measure.
 #[derive(Default)]
 struct BestProgress {
     received_bytes: u64,
@@ -130,7 +130,7 @@ struct BestProgress {
 }
 
 impl BestProgress {
-    /// Returns whether `progress` is further than any before.
+    /// Returns true if `progress` exceeds all earlier progress.
     fn update(&mut self, progress: &JoinProgress) -> bool {
         let before = (self.received_bytes, self.behind);
         self.received_bytes = self.received_bytes.max(progress.snapshot.map_or(0, |it| it.received_bytes));
@@ -156,7 +156,7 @@ pub fn joined_text(joined: &Joined) -> String {
             "{node} is a member of the cluster {cluster} (id {id}) and caught up\n\
              next:  pontoon members\nundo:  pontoon leave\n"
         ),
-        false => format!("{node} is a member of the cluster {cluster} already (id {id})\n"),
+        false => format!("{node} is already a member of the cluster {cluster} (id {id})\n"),
     }
 }
 
@@ -173,7 +173,7 @@ fn token_rows(created: &TokenCreated) -> Rows {
     Rows::pairs(vec![
         ("token", created.token.clone()),
         ("uses", created.uses.to_string()),
-        ("role", word(&created.role)),
+        ("role", variant_name(&created.role)),
         ("expires_at", created.expires_at.clone()),
         ("address", created.address.clone()),
     ])

@@ -6,16 +6,16 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::Context;
-use crate::api::{Member, Members, Removed, Vote, word};
+use crate::api::{Member, Members, Removed, Vote, variant_name};
 use crate::cluster::replication::Lag;
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
-/// How long a removal may take.
-const REMOVED_WITHIN: Duration = Duration::from_secs(15);
+/// Minimum timeout for a removal.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Digits of a digest that people see.
+/// Number of digest digits shown in the table.
 const DIGEST_SHOWN: usize = 6;
 
 #[derive(Debug, Args)]
@@ -27,20 +27,20 @@ pub struct MembersArgs {
 
 #[derive(Debug, Subcommand)]
 enum MembersCommand {
-    /// Remove a node that will not come back
+    /// Remove a node that is permanently gone
     Remove {
-        /// Name or id
+        /// Node name or id
         node: String,
-        /// Go on although it is dangerous
+        /// Proceed despite the named risk
         #[arg(long, value_name = "NAME")]
         accept_risk: Vec<String>,
     },
 }
 
-pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> {
     if let Some(MembersCommand::Remove { node, accept_risk }) = args.command {
-        // Raft's own membership follows, which may take an election.
-        let limit = context.timeout().max(REMOVED_WITHIN);
+        // The Raft membership change follows, which may require an election.
+        let limit = context.timeout().max(REMOVE_TIMEOUT);
         let removed: Removed = context.client()?.call(Call::RemoveMember { node, accept_risk }, limit)?;
         context.out.document(&removed, removed_text, |it| {
             Rows::pairs(vec![("node", it.node.clone()), ("id", it.id.to_string())])
@@ -55,7 +55,8 @@ pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, Fault> {
 pub fn removed_text(removed: &Removed) -> String {
     let Removed { node, id } = removed;
     format!(
-        "{node} (id {id}) is no member any more; its certificate is worth nothing\nundo:  it joins again, under a new id\n"
+        "{node} (id {id}) is no longer a member; its certificate is no longer accepted\nundo:  join it \
+         again, under a new id\n"
     )
 }
 
@@ -90,9 +91,9 @@ pub fn text(members: &Members) -> String {
             member.name.clone(),
             member.id.to_string(),
             member.address.clone(),
-            word(&member.state),
-            word(&member.vote),
-            word(&member.role),
+            variant_name(&member.state),
+            variant_name(&member.vote),
+            variant_name(&member.role),
             or_dash(&member.term),
             or_dash(&member.committed),
             or_dash(&member.applied),
@@ -112,7 +113,7 @@ fn replication_note(member: &Member) -> Option<String> {
     }
 }
 
-/// Digests say something only where the applied index is the same.
+/// Summarizes the quorum and digests. Digests are comparable only at the same applied index.
 fn summary(members: &Members) -> String {
     let voters = members.members.iter().filter(|member| member.vote == Vote::Voter).count();
     if voters == 0 {
@@ -151,9 +152,9 @@ fn rows(members: &Members) -> Rows {
             member.name.clone(),
             member.id.to_string(),
             member.address.clone(),
-            word(&member.state),
-            word(&member.vote),
-            word(&member.role),
+            variant_name(&member.state),
+            variant_name(&member.vote),
+            variant_name(&member.role),
             or_dash(&member.term),
             or_dash(&member.committed),
             or_dash(&member.applied),

@@ -1,8 +1,9 @@
-//! The command line: one definition, from which help, completions and the manual page come; one command a file.
+//! The command line. Help, completions and the manual page are generated from one definition. Each command has its own
+//! file.
 //!
 //! ```text
 //!   args ──> Command ──> file of that name ──> Client ──> daemon
-//!                              └──> table | json | tsv on stdout, faults on stderr, an exit code of CONTRACT
+//!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/commands.md)
 //! ```
 
 mod check;
@@ -39,26 +40,27 @@ use crate::config::units::duration;
 use crate::config::{NodeConfig, node_toml};
 use crate::control::{Call, Client};
 use crate::demo::DemoArgs;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::observe::Observe;
 use crate::output::{Format, Output};
 
-/// What the binary does when it is not a tool: set by `main`, so that this module knows no actors.
+/// Entry points of the commands that run in-process. `main` supplies them, so that this module does not depend on
+/// actors.
 #[derive(Clone, Copy, Debug)]
-pub struct Entries {
-    /// Runs the node until it is told to stop.
-    pub daemon: fn(NodeConfig, Observe) -> Result<(), Fault>,
-    /// Runs the demonstration; `Output` says how to print.
-    pub demo: fn(&DemoArgs, &Output) -> Result<(), Fault>,
-    /// Measures what this machine can do.
-    pub bench: fn(&BenchArgs, &Output) -> Result<(), Fault>,
+pub struct EntryPoints {
+    /// Runs the node until it is asked to stop.
+    pub daemon: fn(NodeConfig, Observe) -> Result<(), UserError>,
+    /// Runs the demo, printing through `Output`.
+    pub demo: fn(&DemoArgs, &Output) -> Result<(), UserError>,
+    /// Runs the benchmarks.
+    pub bench: fn(&BenchArgs, &Output) -> Result<(), UserError>,
 }
 
 #[derive(Debug, Parser)]
 #[command(
     name = "pontoon",
     version,
-    about = "A highly available IPsec gateway: many nodes, one tunnel end",
+    about = "A highly available IPsec gateway: many nodes, one tunnel endpoint",
     disable_help_subcommand = true,
     subcommand_required = true,
     arg_required_else_help = true
@@ -71,118 +73,119 @@ pub struct Cli {
 }
 
 #[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "For every command")]
+#[command(next_help_heading = "Global options")]
 pub struct Global {
     /// The daemon's control socket [env: PONTOON_SOCKET] [default: /run/pontoon/control.sock]
     #[arg(long, global = true, env = "PONTOON_SOCKET", value_name = "PATH", default_value = node_toml::CONTROL_SOCKET)]
     #[arg(hide_env = true, hide_default_value = true)]
     pub socket: PathBuf,
-    /// How to print: table, json (with "schema": 1), or tsv (with a header line)
+    /// Output format: table, json (with "schema": 1), or tsv (with a header line)
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
     #[arg(hide_possible_values = true)]
     pub output: Format,
-    /// How long one answer of the daemon may take, or for `wait` all of it [default: 5s; config apply, rollback: 15s; wait: 30s]
+    /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, rollback: 15s; wait:
+    /// 30s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub timeout: Option<Duration>,
-    /// Print nothing but results
+    /// Print only results
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// Say more; twice for even more
+    /// Increase verbosity; repeat for more
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the daemon: a node of a cluster
+    /// Run the daemon as a cluster node
     Run(run::RunArgs),
-    /// Make a cluster whose first member is this node
+    /// Create a cluster with this node as its first member
     Init(init::InitArgs),
-    /// Join tokens
+    /// Manage join tokens
     #[command(subcommand)]
     Token(join::Token),
     /// Add this node to a cluster
     Join(join::JoinArgs),
     /// Drain, demote and remove this node
     Leave(leave::LeaveArgs),
-    /// Move the segments of a node away without losing a packet
+    /// Move all segments off a node without packet loss
     Drain(drain::DrainArgs),
-    /// Let a drained node take part again
+    /// Let a drained node own segments again
     Undrain(drain::UndrainArgs),
-    /// Votes, Raft progress and state digests
+    /// Show members with their votes, Raft progress and state digests
     Members(members::MembersArgs),
-    /// End a rolling upgrade: begin what is new in the version that all nodes run by now
+    /// Finish a rolling upgrade: enable the version that all nodes now run
     Upgrade,
-    /// Who owns what
+    /// Show the owner of each segment
     Segments(segments::SegmentsArgs),
-    /// This node and the cluster on one screen
+    /// Show the status of this node and the cluster
     Status(status::StatusArgs),
-    /// IKE and child SAs of the whole cluster
+    /// List the IKE SAs and Child SAs of the whole cluster
     Sas(sas::SasArgs),
     /// Delete one SA
     Terminate(sa::SaArgs),
     /// Rekey one SA
     Rekey(sa::SaArgs),
-    /// Start a connection of which we are the initiator
+    /// Initiate a connection to a peer
     Initiate(initiate::InitiateArgs),
-    /// What happened; -f follows
+    /// Show recent events; -f follows new ones
     Events(events::EventsArgs),
-    /// Find every mistake of a file
+    /// Validate a configuration file and report all errors
     Check(check::CheckArgs),
-    /// The replicated gateway configuration
+    /// Manage the replicated gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
     /// Wait until a condition holds
     Wait(wait::WaitArgs),
-    /// Is this host fit for it?
+    /// Check that this host meets the requirements
     Doctor(doctor::DoctorArgs),
-    /// A gateway, a client and a failure, on this machine
+    /// Demonstrate a failover with a gateway and a client on this machine
     Demo(DemoArgs),
-    /// Figures of this machine
+    /// Run benchmarks on this machine
     Bench(BenchArgs),
-    /// The version of this tool
+    /// Print the version
     Version,
-    /// Completions for a shell
+    /// Print a shell completion script
     Completions(completions::CompletionsArgs),
-    /// The manual page
+    /// Print the manual page
     Man,
 }
 
-/// What every command gets.
+/// The options and output shared by all commands.
 #[derive(Debug)]
 pub struct Context {
     pub global: Global,
     pub out: Output,
-    pub entries: Entries,
+    pub entries: EntryPoints,
 }
 
 impl Context {
-    /// For one answer of the daemon.
+    /// Returns the timeout for one reply from the daemon.
     pub fn timeout(&self) -> Duration {
         self.global.timeout.unwrap_or(Duration::from_secs(5))
     }
 
-    /// One call to the daemon, within the timeout.
-    pub fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, Fault> {
+    /// Makes one call to the daemon, within the timeout.
+    pub fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, UserError> {
         self.client()?.call(call, self.timeout())
     }
 
-    pub fn client(&self) -> Result<Client, Fault> {
+    pub fn client(&self) -> Result<Client, UserError> {
         Client::connect(&self.global.socket)
     }
 }
 
-/// The whole tool.
-pub fn main(entries: Entries) -> ExitCode {
+/// Runs the CLI with the process arguments.
+pub fn main(entries: EntryPoints) -> ExitCode {
     ExitCode::from(main_with(std::env::args_os(), entries).code())
 }
 
-/// As `main`, with given arguments.
-pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: Entries) -> Exit {
+/// Like `main`, with explicit arguments.
+pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: EntryPoints) -> Exit {
     let cli = match Cli::try_parse_from(args) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are no errors. A closed pipe is none either.
+            // Help and version output are not errors, and neither is a closed pipe.
             let _ = error.print();
             return if error.use_stderr() { Exit::Usage } else { Exit::Done };
         }
@@ -191,14 +194,14 @@ pub fn main_with(args: impl IntoIterator<Item = OsString>, entries: Entries) -> 
     let context = Context { global: cli.global, out, entries };
     match execute(cli.command, &context) {
         Ok(exit) => exit,
-        Err(fault) => {
-            context.out.fault(&fault);
-            fault.exit
+        Err(user_error) => {
+            context.out.print_error(&user_error);
+            user_error.exit
         }
     }
 }
 
-fn execute(command: Command, context: &Context) -> Result<Exit, Fault> {
+fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
     match command {
         Command::Run(args) => run::execute(&args, context),
         Command::Init(args) => init::execute(args, context),

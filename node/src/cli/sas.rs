@@ -1,25 +1,25 @@
-//! `pontoon sas`: the IKE and child SAs of the whole cluster, one line each, or with `--long` all there is to know.
+//! `pontoon sas`: lists the IKE SAs of the whole cluster, one per line, or in full detail with `--long`.
 
 use clap::Args;
 
 use super::Context;
-use crate::api::{ChildSa, Encap, IkeSa, Sas, Side, word};
-use crate::config::units::{grouped, in_words, octets_in_words};
+use crate::api::{ChildSa, Encap, IkeSa, Sas, Side, variant_name};
+use crate::config::units::{format_bytes, format_duration, grouped};
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
 #[derive(Debug, Args)]
 pub struct SasArgs {
-    /// Everything about each
+    /// Show all details of each SA
     #[arg(long)]
     pub long: bool,
-    /// Only those of peers whose identity contains this
+    /// Show only SAs of peers whose identity contains this text
     #[arg(long, value_name = "ID")]
     pub peer: Option<String>,
 }
 
-pub fn execute(args: SasArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: SasArgs, context: &Context) -> Result<Exit, UserError> {
     let sas: Sas = context.call(Call::Sas { peer: args.peer })?;
     context.out.document(&sas, if args.long { long } else { short }, rows)?;
     Ok(Exit::Done)
@@ -39,11 +39,11 @@ pub fn short(sas: &Sas) -> String {
             sa.peer_id.clone(),
             sa.peer_address.to_string(),
             or_dash(&sa.owner),
-            word(&sa.state),
-            in_words(sa.age_s),
+            variant_name(&sa.state),
+            format_duration(sa.age_s),
             rekey(sa.rekey_in_s),
             sa.children.len().to_string(),
-            format!("{} / {}", octets_in_words(octets_in), octets_in_words(octets_out)),
+            format!("{} / {}", format_bytes(octets_in), format_bytes(octets_out)),
         ]);
     }
     table.table()
@@ -57,11 +57,11 @@ pub fn long(sas: &Sas) -> String {
 }
 
 fn block(sa: &IkeSa) -> String {
-    let owner = sa.owner.as_deref().unwrap_or("nobody");
+    let owner = sa.owner.as_deref().unwrap_or("no node");
     let mut text = format!(
         "{}: {}, segment {} on {owner} (epoch {})\n",
         sa.connection,
-        word(&sa.state),
+        variant_name(&sa.state),
         sa.segment,
         sa.epoch
     );
@@ -75,7 +75,7 @@ fn block(sa: &IkeSa) -> String {
         sa.spi_i, sa.spi_r
     ));
     text.push_str(&format!("  suite   {}\n", sa.suite));
-    text.push_str(&format!("  age     {}, rekey {}\n", in_words(sa.age_s), rekey(sa.rekey_in_s)));
+    text.push_str(&format!("  age     {}, rekey {}\n", format_duration(sa.age_s), rekey(sa.rekey_in_s)));
     text.push_str(&format!(
         "  next message ids: ours {}, theirs {}\n",
         sa.message_ids.ours, sa.message_ids.theirs
@@ -100,17 +100,18 @@ fn child_block(child: &ChildSa) -> String {
         .map(|(reason, count)| format!("{} {reason}", grouped(*count)))
         .collect();
     let dropped = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
-    let mut text = format!("  {}: child, {}, {}, {encap}\n", child.name, word(&child.state), child.suite);
+    let mut text =
+        format!("  {}: child, {}, {}, {encap}\n", child.name, variant_name(&child.state), child.suite);
     text.push_str(&format!(
         "    in   {}  {}, {} packets; dropped: {dropped}\n",
         child.spi_in,
-        octets_in_words(child.bytes_in),
+        format_bytes(child.bytes_in),
         grouped(child.packets_in)
     ));
     text.push_str(&format!(
         "    out  {}  {}, {} packets; next number {} of {} reserved\n",
         child.spi_out,
-        octets_in_words(child.bytes_out),
+        format_bytes(child.bytes_out),
         grouped(child.packets_out),
         grouped(child.next_number),
         grouped(child.reserved)
@@ -122,14 +123,14 @@ fn child_block(child: &ChildSa) -> String {
 fn rekey(seconds: Option<i64>) -> String {
     match seconds.map(u64::try_from) {
         None => "never".to_owned(),
-        Some(Ok(seconds)) => format!("in {}", in_words(seconds)),
+        Some(Ok(seconds)) => format!("in {}", format_duration(seconds)),
         Some(Err(_)) => "due".to_owned(),
     }
 }
 
-/// One line a child; an IKE SA without one has a line with dashes.
+/// Returns one row per Child SA. An IKE SA without any gets one row with dashes.
 fn rows(sas: &Sas) -> Rows {
-    const OF_CHILD: usize = 11;
+    const CHILD_COLUMNS: usize = 11;
     let mut rows = Rows::new(&[
         "spi_i",
         "spi_r",
@@ -165,22 +166,22 @@ fn rows(sas: &Sas) -> Rows {
             sa.segment.to_string(),
             or_dash(&sa.owner),
             sa.epoch.to_string(),
-            word(&sa.state),
+            variant_name(&sa.state),
             sa.suite.clone(),
             sa.age_s.to_string(),
         ];
         if sa.children.is_empty() {
-            let none = std::iter::repeat_n("-".to_owned(), OF_CHILD);
-            rows.push(ike.into_iter().chain(none).chain([word(&sa.initiator)]).collect());
+            let none = std::iter::repeat_n("-".to_owned(), CHILD_COLUMNS);
+            rows.push(ike.into_iter().chain(none).chain([variant_name(&sa.initiator)]).collect());
             continue;
         }
         for child in &sa.children {
-            let columns: [String; OF_CHILD] = [
+            let columns: [String; CHILD_COLUMNS] = [
                 child.name.clone(),
                 child.spi_in.to_string(),
                 child.spi_out.to_string(),
                 child.suite.clone(),
-                word(&child.state),
+                variant_name(&child.state),
                 child.packets_in.to_string(),
                 child.packets_out.to_string(),
                 child.bytes_in.to_string(),
@@ -188,7 +189,7 @@ fn rows(sas: &Sas) -> Rows {
                 child.next_number.to_string(),
                 child.reserved.to_string(),
             ];
-            rows.push(ike.iter().cloned().chain(columns).chain([word(&sa.initiator)]).collect());
+            rows.push(ike.iter().cloned().chain(columns).chain([variant_name(&sa.initiator)]).collect());
         }
     }
     rows

@@ -1,18 +1,18 @@
-//! `pontoon segments`: who owns what. People see runs of equal segments on one line, scripts see all 256.
+//! `pontoon segments`: shows segment ownership. The table merges runs of equal segments; JSON and TSV list all 256.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
 use super::Context;
-use crate::api::{MovedSegment, SegmentRow, Segments, word};
+use crate::api::{MovedSegment, SegmentRow, Segments, variant_name};
 use crate::config::units::grouped;
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
-/// What a move may take beyond one answer: its owner may be moving others just now.
-const MOVE_WITHIN: Duration = Duration::from_secs(20);
+/// Extra time allowed for a move, since the owner may be busy moving other segments.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -23,19 +23,19 @@ pub struct SegmentsArgs {
 
 #[derive(Debug, Subcommand)]
 enum SegmentsCommand {
-    /// Give a segment to a node
+    /// Move a segment to a node
     Move {
-        /// 0 to 255
+        /// Segment number, 0 to 255
         segment: u8,
-        /// Name or id
+        /// Name or id of the new owner
         node: String,
     },
 }
 
-pub fn execute(args: SegmentsArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: SegmentsArgs, context: &Context) -> Result<Exit, UserError> {
     if let Some(SegmentsCommand::Move { segment, node }) = args.command {
         let moved: MovedSegment =
-            context.client()?.call(Call::MoveSegment { segment, node }, context.timeout() + MOVE_WITHIN)?;
+            context.client()?.call(Call::MoveSegment { segment, node }, context.timeout() + MOVE_TIMEOUT)?;
         context.out.document(&moved, moved_text, moved_rows)?;
         return Ok(Exit::Done);
     }
@@ -47,7 +47,7 @@ pub fn execute(args: SegmentsArgs, context: &Context) -> Result<Exit, Fault> {
 pub fn moved_text(moved: &MovedSegment) -> String {
     let MovedSegment { segment, from, to, took_ms } = moved;
     match from.as_deref() {
-        Some(from) if from == to => format!("{to} owns segment {segment} already; nothing was done\n"),
+        Some(from) if from == to => format!("{to} already owns segment {segment}; nothing was done\n"),
         Some(from) => format!(
             "segment {segment} moved from {from} to {to} in {took_ms} ms\nundo:  pontoon segments move {segment} {from}\n"
         ),
@@ -81,7 +81,7 @@ pub fn text(segments: &Segments) -> String {
             or_dash(&first.standby),
             first.epoch.to_string(),
             grouped(run.iter().map(|row| row.ike_sas).sum()),
-            word(&first.state),
+            variant_name(&first.state),
         ]);
     }
     table.table()
@@ -95,7 +95,7 @@ fn rows(segments: &Segments) -> Rows {
             or_dash(&row.owner),
             or_dash(&row.standby),
             row.epoch.to_string(),
-            word(&row.state),
+            variant_name(&row.state),
             row.ike_sas.to_string(),
         ]);
     }

@@ -1,28 +1,28 @@
-//! `pontoon status`: one screen, whose first line answers how many more nodes may fail.
+//! `pontoon status`: a one-screen overview whose first line states how many more nodes may fail.
 
 use clap::Args;
 
 use super::Context;
-use crate::api::{Handover, NodeState, NodeStatus, Severity, Status, headline, word};
+use crate::api::{Handover, NodeState, NodeStatus, Severity, Status, headline, variant_name};
 use crate::config::units::grouped;
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Exit with 8 when something is not as it should be
+    /// Exit with code 8 if the node or cluster is degraded
     #[arg(long)]
     pub check: bool,
 }
 
-pub fn execute(args: &StatusArgs, context: &Context) -> Result<Exit, Fault> {
+pub fn execute(args: &StatusArgs, context: &Context) -> Result<Exit, UserError> {
     let status: Status = context.call(Call::Status)?;
     context.out.document(&status, text, rows)?;
     Ok(if args.check && is_degraded(&status) { Exit::Degraded } else { Exit::Done })
 }
 
-/// Whatever is worse than worth knowing.
+/// Returns true if the node is not a member, has no quorum, or reports a warning or critical health code.
 pub fn is_degraded(status: &Status) -> bool {
     status.cluster.is_none()
         || !status.quorum.has_quorum
@@ -32,15 +32,15 @@ pub fn is_degraded(status: &Status) -> bool {
 pub fn text(status: &Status) -> String {
     let mut text = headline(status);
     let Some(cluster) = &status.cluster else {
-        text.push_str("\n  try   pontoon init                      make a cluster with this node\n");
-        text.push_str("  or    pontoon join ADDR --token TOKEN   join one\n");
+        text.push_str("\n  try   pontoon init                      create a cluster with this node\n");
+        text.push_str("  or    pontoon join ADDR --token TOKEN   join an existing cluster\n");
         return text + &health(status);
     };
     if status.quorum.voters == 0 {
         return text + "\n" + &health(status);
     }
     if !status.quorum.has_quorum {
-        text.push_str(&cut_off(status));
+        text.push_str(&no_quorum_advice(status));
     }
     let addresses: Vec<String> = status.service_addresses.iter().map(ToString::to_string).collect();
     text.push_str(&format!("      service address {}      cluster {cluster}\n\n", addresses.join(", ")));
@@ -61,15 +61,16 @@ pub fn text(status: &Status) -> String {
     text + &health(status)
 }
 
-/// What a node without a majority knows, and what to do about it: as a rule nothing here.
-fn cut_off(status: &Status) -> String {
+/// Lists the unreachable nodes and gives advice for a node without a quorum.
+fn no_quorum_advice(status: &Status) -> String {
     let down = status.nodes.iter().filter(|node| node.state == NodeState::Down);
-    let mut text: String = down.map(|node| format!("\n  {} does not answer", node.name)).collect();
+    let mut text: String = down.map(|node| format!("\n  {} is not responding", node.name)).collect();
     let others = status.quorum.voters - status.quorum.up;
     text.push_str(if others > status.quorum.voters / 2 {
-        "\nTunnels are served by the others if they reach each other. Do nothing here but mend the network.\n"
+        "\nThe other nodes serve the tunnels if they can reach each other. Repair the network; change \
+         nothing here.\n"
     } else {
-        "\nStart the nodes that are down; tunnels go on when a majority is back.\n"
+        "\nStart the nodes that are down; tunnels resume when a majority is back.\n"
     });
     text
 }
@@ -83,8 +84,8 @@ fn row(node: &NodeStatus, status: &Status, newest: Option<u64>) -> Vec<String> {
     };
     vec![
         format!("{mark} {}", node.name),
-        word(&node.role),
-        word(&node.state),
+        variant_name(&node.role),
+        variant_name(&node.state),
         node.segments.to_string(),
         grouped(node.ike_sas),
         grouped(node.child_sas),
@@ -102,7 +103,7 @@ fn handover_line(handover: &Handover) -> String {
 
 fn health(status: &Status) -> String {
     if status.health.is_empty() {
-        return "\nHealth: all is well\n".to_owned();
+        return "\nHealth: ok\n".to_owned();
     }
     let mut parts = Vec::new();
     for (severity, one, many) in [
@@ -137,8 +138,8 @@ fn rows(status: &Status) -> Rows {
         rows.push(vec![
             node.name.clone(),
             node.id.to_string(),
-            word(&node.role),
-            word(&node.state),
+            variant_name(&node.role),
+            variant_name(&node.state),
             node.segments.to_string(),
             node.ike_sas.to_string(),
             node.child_sas.to_string(),

@@ -1,4 +1,4 @@
-//! What users see, word for word: outputs, exit codes, JSON keys, completions.
+//! Tests of the exact user-visible behaviour: output, exit codes, JSON keys and completions.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use clap::{CommandFactory as _, Parser as _};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::bench::Measured;
+use crate::bench::BenchKind;
 use crate::control::tests as fake;
 use crate::demo::Kill;
 use crate::{api, output};
@@ -20,7 +20,7 @@ fn document<T: serde::Serialize>(body: &T) -> Value {
 }
 
 #[test]
-fn status_on_one_screen() {
+fn status_renders_overview() {
     assert_eq!(
         status::text(&fake::status()),
         "\
@@ -34,14 +34,14 @@ fn status_on_one_screen() {
   config     revision 37
 
 Health: 1 warning
-  ! no-spare-node  the cluster has one voter: it survives no failure
-                   try: add nodes: with three voters one may fail
+  ! no-spare-node  the cluster has one voter and tolerates no failure
+                   try: add nodes: three voters tolerate one failure
 "
     );
 }
 
 #[test]
-fn the_first_line_says_how_many_more_may_fail() {
+fn headline_states_failure_tolerance() {
     let with = |voters, up| {
         let status = api::Status { quorum: api::Quorum::of(voters, up), ..fake::status() };
         api::headline(&status)
@@ -59,12 +59,12 @@ fn the_first_line_says_how_many_more_may_fail() {
         status::text(&status).starts_with("not a member: edge-1 belongs to no cluster\n  try   pontoon init")
     );
     assert!(status::is_degraded(&status) && status::is_degraded(&fake::status()));
-    let well = api::Status { health: Vec::new(), ..fake::status() };
-    assert!(!status::is_degraded(&well));
+    let healthy = api::Status { health: Vec::new(), ..fake::status() };
+    assert!(!status::is_degraded(&healthy));
 }
 
 #[test]
-fn members_segments_and_sas() {
+fn members_segments_and_sas_render_tables() {
     assert_eq!(
         members::text(&fake::members()),
         "\
@@ -110,7 +110,7 @@ staff: established, segment 31 on edge-1 (epoch 15)
 }
 
 #[test]
-fn digests_that_differ_are_told() {
+fn members_reports_digest_mismatch() {
     let mut two = fake::members();
     let mut other = two.members[0].clone();
     other.name = "edge-2".into();
@@ -122,19 +122,19 @@ fn digests_that_differ_are_told() {
 }
 
 #[test]
-fn an_upgrade_says_that_there_is_no_way_back() {
+fn upgrade_output_states_it_is_irreversible() {
     let text = |from, to| upgrade::text(&api::Upgraded { from, to });
     assert!(text(2, 2).ends_with("nothing was done\n"));
     assert_eq!(
         text(1, 2),
-        "cluster version 2 is in force, and was 1: what is new in it begins now\n\
-         undo:  not possible; nodes with an older pontoon are not let in any more\n"
+        "cluster version raised from 1 to 2: its new features are now enabled\n\
+         undo:  not possible; nodes with an older pontoon are no longer admitted\n"
     );
 }
 
-/// The keys of CONTRACT, in its order.
+/// Checks the documented keys and their order.
 #[test]
-fn json_has_the_shape_of_the_contract() {
+fn json_keys_are_stable() {
     let status = document(&fake::status());
     assert_eq!(
         keys(&status),
@@ -240,9 +240,9 @@ fn json_has_the_shape_of_the_contract() {
 }
 
 #[test]
-fn events_as_lines_and_as_objects() {
+fn events_render_in_all_formats() {
     let event = crate::observe::Event::Leader { leader: Some("edge-1".into()), term: 7 };
-    let stamped = crate::observe::Stamped { at: std::time::SystemTime::UNIX_EPOCH, event }.to_json();
+    let stamped = crate::observe::TimestampedEvent { at: std::time::SystemTime::UNIX_EPOCH, event }.to_json();
     assert_eq!(
         events::line(&stamped, Format::Table),
         "1970-01-01T00:00:00.000Z  raft leader leader=edge-1 term=7"
@@ -258,7 +258,7 @@ fn events_as_lines_and_as_objects() {
 }
 
 #[test]
-fn what_changed_and_how_to_undo_it() {
+fn changes_print_summary_and_undo_hint() {
     let change = |key: &str, old: Option<&str>, new: Option<&str>| api::ConfigChange {
         key: key.into(),
         old: old.map(str::to_owned),
@@ -286,8 +286,8 @@ fn what_changed_and_how_to_undo_it() {
 ~ connections.a.dpd = \"30s\" -> \"60s\"
 + connections.b.pool = \"staff\"
 - secrets.x.psk = <secret 3f9ac01d22b4>
-3 changes: revision 38 is in force on all live nodes
-ends 1 tunnel and 2 child SAs of other tunnels; keeps 3 tunnels authenticated with a secret that it replaces
+3 changes: revision 38 is active on all live nodes
+closes 1 tunnel and 2 Child SAs of other tunnels; keeps 3 tunnels authenticated with a replaced secret
 undo:  pontoon config rollback 37
 "
     );
@@ -311,10 +311,16 @@ REVISION  APPLIED                   BY      COMMENT
         "no change: nothing has been applied yet\n"
     );
     let spi = "1f8801d3".parse().unwrap();
-    let acted = api::Acted { spi, connection: "staff".into(), peer_id: "anna".into(), owner: None, index: 9 };
+    let acted = api::SaActionResult {
+        spi,
+        connection: "staff".into(),
+        peer_id: "anna".into(),
+        owner: None,
+        index: 9,
+    };
     assert_eq!(
         sa::terminated(&acted),
-        "deleting child SA 1f8801d3 of anna (connection staff), committed at 9\nundo:  none; the peer may connect again\n"
+        "deleting Child SA 1f8801d3 of anna (connection staff), committed at 9\nundo:  none; the peer may connect again\n"
     );
     let spi = ipsec::types::Spi(0x1f88_01d3);
     let (connection, peer_id) = ("branch".into(), "branch1".into());
@@ -326,7 +332,7 @@ REVISION  APPLIED                   BY      COMMENT
 }
 
 #[test]
-fn check_draws_every_mistake_and_lists_it() {
+fn check_renders_and_lists_all_errors() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x.toml");
     std::fs::write(
@@ -336,14 +342,14 @@ fn check_draws_every_mistake_and_lists_it() {
     .unwrap();
     let (kind, report) = check::examine(&path, None).unwrap();
     assert_eq!(kind, check::Kind::Gateway);
-    let drawing = check::drawing(&report, false);
-    assert!(drawing.contains("error[value]: 10.0.0.0/33 is not a network"), "{drawing}");
+    let rendered = check::render_report(&report, false);
+    assert!(rendered.contains("error[value]: 10.0.0.0/33 is not a network"), "{rendered}");
     assert!(
-        drawing.contains("x.toml:3:13]") && drawing.contains("the part after / may be 0 to 32"),
-        "{drawing}"
+        rendered.contains("x.toml:3:13]") && rendered.contains("the prefix length must be 0 to 32"),
+        "{rendered}"
     );
-    assert!(drawing.contains("did you mean pool?"), "{drawing}");
-    assert!(drawing.ends_with("x.toml: 5 errors. Nothing was changed.\n"), "{drawing}");
+    assert!(rendered.contains("did you mean pool?"), "{rendered}");
+    assert!(rendered.ends_with("x.toml: 5 errors. Nothing was changed.\n"), "{rendered}");
     let list = document(&check::checked(kind, &report));
     assert_eq!(keys(&list), ["schema", "file", "kind", "errors", "warnings", "diagnostics"]);
     assert_eq!(keys(&list["diagnostics"][0]), ["level", "code", "line", "column", "text", "help"]);
@@ -355,16 +361,16 @@ fn check_draws_every_mistake_and_lists_it() {
 }
 
 fn exit(args: &[&str]) -> Exit {
-    let entries = Entries {
-        daemon: |_, _| Err(Fault::failed("the daemon")),
-        demo: |_, _| Err(Fault::usage("the demo")),
-        bench: |_, _| Err(Fault::timed_out("the benchmark")),
+    let entries = EntryPoints {
+        daemon: |_, _| Err(UserError::failed("the daemon")),
+        demo: |_, _| Err(UserError::usage("the demo")),
+        bench: |_, _| Err(UserError::timed_out("the benchmark")),
     };
     main_with(["pontoon"].iter().chain(args).map(OsString::from), entries)
 }
 
 #[test]
-fn every_command_ends_with_the_exit_code_of_the_contract() {
+fn commands_return_documented_exit_codes() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -434,7 +440,7 @@ fn every_command_ends_with_the_exit_code_of_the_contract() {
 }
 
 #[test]
-fn the_command_line_is_sound_and_complete() {
+fn command_line_is_valid_and_complete() {
     Cli::command().debug_assert();
     for command in [
         "run",
@@ -472,12 +478,14 @@ fn the_command_line_is_sound_and_complete() {
     let args = demo(&["--nodes", "3", "--kill", "leader", "--size", "64MiB", "--keep"]);
     assert_eq!((args.nodes, args.kill, args.size, args.keep), (Some(3), Kill::Leader, 64 << 20, true));
     let bench = ["pontoon", "bench", "handover", "--rounds", "3", "--deadline", "2m"];
-    let Command::Bench(args) = Cli::try_parse_from(bench).unwrap().command else { panic!("another command") };
-    assert_eq!((args.what, args.rounds, args.deadline.as_secs()), (Measured::Handover, Some(3), 120));
+    let Command::Bench(args) = Cli::try_parse_from(bench).unwrap().command else {
+        panic!("expected the bench command")
+    };
+    assert_eq!((args.what, args.rounds, args.deadline.as_secs()), (BenchKind::Handover, Some(3), 120));
 }
 
 #[test]
-fn completions_and_the_manual_know_every_command() {
+fn completions_and_manual_list_commands() {
     use clap_complete::Shell;
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         let script = completions::completions(shell);

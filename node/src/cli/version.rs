@@ -4,10 +4,10 @@ use super::Context;
 use crate::api::Version;
 use crate::control::wire;
 use crate::daemon::fault_injection;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::Rows;
 
-pub fn execute(context: &Context) -> Result<Exit, Fault> {
+pub fn execute(context: &Context) -> Result<Exit, UserError> {
     context.out.document(&current(), text, rows)?;
     Ok(Exit::Done)
 }

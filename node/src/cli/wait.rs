@@ -1,6 +1,6 @@
 //! `pontoon wait`: returns when the node is ready, has a quorum, or is drained.
 //!
-//! It waits for the daemon's socket too, so that a script may start the daemon and wait in the next line.
+//! It also waits for the daemon's socket, so a script can call it right after starting the daemon.
 
 use std::time::{Duration, Instant};
 
@@ -9,25 +9,25 @@ use clap::Args;
 use super::Context;
 use crate::api::{Condition, Waited};
 use crate::control::Call;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 use crate::output::Rows;
 
-/// How long it waits where `--timeout` says nothing.
-const DEFAULT: Duration = Duration::from_secs(30);
-/// Between two tries to reach a daemon that is not there yet.
-const RETRY: Duration = Duration::from_millis(50);
-/// What an answer may take beyond the time that was waited.
+/// The time limit if `--timeout` is not given.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between attempts to reach a daemon that is not listening yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Extra time allowed for the reply after the time limit.
 const MARGIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub struct WaitArgs {
-    /// For what; how long at most says --timeout
+    /// The condition to wait for; --timeout limits the wait
     #[arg(long = "for", value_enum, value_name = "CONDITION")]
     pub condition: Condition,
 }
 
-pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, Fault> {
-    let limit = context.global.timeout.unwrap_or(DEFAULT);
+pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, UserError> {
+    let limit = context.global.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let begun = Instant::now();
     loop {
         let left = limit.saturating_sub(begun.elapsed());
@@ -39,10 +39,10 @@ pub fn execute(args: &WaitArgs, context: &Context) -> Result<Exit, Fault> {
                 context.out.document(&waited, text, rows)?;
                 return Ok(Exit::Done);
             }
-            Err(fault) if fault.exit == Exit::Unreachable && begun.elapsed() + RETRY < limit => {
-                std::thread::sleep(RETRY);
+            Err(error) if error.exit == Exit::Unreachable && begun.elapsed() + RETRY_INTERVAL < limit => {
+                std::thread::sleep(RETRY_INTERVAL);
             }
-            Err(fault) => return Err(fault),
+            Err(error) => return Err(error),
         }
     }
 }

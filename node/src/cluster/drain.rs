@@ -1,8 +1,9 @@
-//! Takes all segments off a node, for its rest or its end: the log says that it drains, the leader moves, we wait.
+//! Drains a node for maintenance or shutdown: commits the draining flag, then waits while the leader moves its
+//! segments.
 //!
 //! ```text
-//!   owns nothing ─> all have applied that ─> another node has announced the service addresses ─> drained
-//!                              a node that ends then stays until nothing comes to it any more ─> quiet
+//!   owns no segment ─> applied on all nodes ─> another node has announced the service addresses ─> drained
+//!                                a stopping node then waits until it has no more packets to relay ─> quiet
 //! ```
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,160 +14,161 @@ use raft::{Cluster, Role};
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::propose::propose;
-use crate::cluster::rpc::Asks;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
 use crate::cluster::stats::{Figures, Wanted};
-use crate::datapath::Handle;
-use crate::error::Fault;
+use crate::datapath::DatapathHandle;
+use crate::error::UserError;
 
-/// How often it is looked whether it is done.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// Interval between checks for completion.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often it is looked whether anybody is left to take them.
-const HOPE_AGAIN: Duration = Duration::from_millis(500);
+/// Interval between checks that some node can still take the segments.
+const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the successors may take to apply what they own already, and to tell the neighbours.
-const APPLIED_WITHIN: Duration = Duration::from_secs(2);
+/// Time allowed for the new owners to apply their assignments and announce the service addresses.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node to which nothing has come for so long may go: its neighbours have heard who is next.
-const QUIET_FOR: Duration = Duration::from_millis(100);
+/// Time without relayed packets after which a node may stop, because its neighbours have switched to the new holder.
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
-/// How long it stays at most: a router that sprays packets over all nodes (`external`) has to see for itself.
-const QUIET_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum wait for that period. A router that balances over all nodes (`external`) must detect the stop itself.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a leader that stops stays for the election of its heir.
-const SUCCEEDED_WITHIN: Duration = Duration::from_secs(2);
+/// Time that a stopping leader waits for the transfer target to be elected.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a drain has done.
+/// The result of a drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drained {
-    /// Segments that it owned before.
+    /// Number of segments that the node owned before.
     pub segments: usize,
     pub took: Duration,
 }
 
-/// Drains `node` and returns when it owns nothing, its successors have applied that, and the neighbours know. After
-/// `within` the drain goes on by itself.
+/// Drains `node`. Returns once it owns no segment, the new owners have applied that, and the service addresses are
+/// announced. After `timeout` this fails, but the drain continues.
 pub async fn drain(
     cluster: &Cluster,
-    asks: &Asks,
+    rpc: &Rpc,
     node: NodeId,
     draining: Draining,
-    within: Duration,
-) -> Result<Drained, Fault> {
-    let begun = Instant::now();
+    timeout: Duration,
+) -> Result<Drained, UserError> {
+    let started = Instant::now();
     let segments = owned(cluster, node);
     if segments > 0 {
-        somebody_can_take_them(cluster, asks, node).await?;
+        check_target_available(cluster, rpc, node).await?;
     }
     propose(cluster, Command::SetDraining { node, draining }).await?;
-    let late = || {
+    let timeout_error = || {
         let left = owned(cluster, node);
-        Fault::timed_out(format!("{} still owns {left} of {segments} segments", name(cluster, node)))
-            .why("the drain goes on")
-            .attempt("pontoon wait --for drained   (on that node)")
-            .attempt(format!("pontoon undrain {}", name(cluster, node)))
+        UserError::timed_out(format!("{} still owns {left} of {segments} segments", name(cluster, node)))
+            .why("the drain continues in the background")
+            .hint("pontoon wait --for drained   (on that node)")
+            .hint(format!("pontoon undrain {}", name(cluster, node)))
     };
     tokio::select! {
-        done = timeout_at(begun + within, until_drained(cluster, asks, node)) => done.map_err(|_| late())?,
-        fault = until_hopeless(cluster, asks, node) => return Err(fault),
+        done = timeout_at(started + timeout, until_drained(cluster, rpc, node)) => done.map_err(|_| timeout_error())?,
+        fault = until_no_target(cluster, rpc, node) => return Err(fault),
     }
-    Ok(Drained { segments, took: begun.elapsed() })
+    Ok(Drained { segments, took: started.elapsed() })
 }
 
-/// Returns when `node` owns nothing, every node that is up has applied that, and another one has told the neighbours that
-/// the service addresses are there.
-pub async fn until_drained(cluster: &Cluster, asks: &Asks, node: NodeId) {
+/// Waits until `node` owns no segment, every reachable node has applied that, and another node has announced the
+/// service addresses.
+pub async fn until_drained(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
     while owned(cluster, node) > 0 {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let wanted = Wanted { applied: cluster.state().applied(), ..Wanted::default() };
-    let deadline = Instant::now() + APPLIED_WITHIN;
-    // Who hangs would take all of that time.
-    let up = stats::gather(cluster, asks, &Wanted::default(), stats::WITHIN).await;
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    // Query only the nodes that respond, because a hung one would use up the whole timeout.
+    let up = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let figures = stats::gather_from(up.keys().copied(), asks, &wanted, left).await;
-        let told = figures.iter().any(|(other, figures)| *other != node && figures.holds_addresses);
-        if told || Instant::now() >= deadline {
+        let figures = stats::gather_from(up.keys().copied(), rpc, &wanted, left).await;
+        let announced = figures.iter().any(|(other, figures)| *other != node && figures.holds_addresses);
+        if announced || Instant::now() >= deadline {
             return;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// For this node, once it is drained and before it ends: returns when it has had nothing to pass on for a while. Whoever
-/// has not heard yet where the service addresses are now still sends to us.
-pub async fn until_quiet(worker: &Handle) {
-    let passed_on = || worker.counters().map(|counters| counters.relayed.load(Relaxed)).sum::<u64>();
-    let deadline = Instant::now() + QUIET_WITHIN;
-    let (mut before, mut since) = (passed_on(), Instant::now());
-    while since.elapsed() < QUIET_FOR && Instant::now() < deadline {
-        tokio::time::sleep(LOOK_AGAIN).await;
-        let now = passed_on();
+/// Waits until this drained node has had no packet to relay for `QUIET_PERIOD`. Neighbours that missed the announcement
+/// still send to it.
+pub async fn until_quiet(worker: &DatapathHandle) {
+    let relayed = || worker.counters().map(|counters| counters.relayed.load(Relaxed)).sum::<u64>();
+    let deadline = Instant::now() + QUIET_TIMEOUT;
+    let (mut before, mut since) = (relayed(), Instant::now());
+    while since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = relayed();
         if now != before {
             (before, since) = (now, Instant::now());
         }
     }
 }
 
-/// Returns when the others have gone too, or drain too: as when all nodes are stopped together.
-async fn until_hopeless(cluster: &Cluster, asks: &Asks, node: NodeId) -> Fault {
+/// Returns an error once all other nodes are down or draining, as when all nodes are stopped together.
+async fn until_no_target(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> UserError {
     loop {
-        tokio::time::sleep(HOPE_AGAIN).await;
+        tokio::time::sleep(TARGET_CHECK_INTERVAL).await;
         if owned(cluster, node) > 0
-            && let Err(fault) = somebody_can_take_them(cluster, asks, node).await
+            && let Err(fault) = check_target_available(cluster, rpc, node).await
         {
             return fault;
         }
     }
 }
 
-async fn somebody_can_take_them(cluster: &Cluster, asks: &Asks, node: NodeId) -> Result<(), Fault> {
-    let up = stats::gather(cluster, asks, &Wanted::default(), stats::WITHIN).await;
+async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> Result<(), UserError> {
+    let up = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
     let (state, voters) = (cluster.state(), cluster.status().voters);
-    let takes = |member: &raft::state::Member| {
+    let is_eligible = |member: &raft::state::Member| {
         member.id != node
             && member.draining == Draining::No
             && voters.contains(&member.id)
             && up.contains_key(&member.id)
     };
-    if state.members().iter().any(takes) {
+    if state.members().iter().any(is_eligible) {
         return Ok(());
     }
-    Err(Fault::failed(format!("nobody can take the segments of {}", name(cluster, node)))
-        .why("no other voter is up and takes segments")
-        .attempt("pontoon members   (which are down, or drain too?)")
-        .attempt("add a node:  pontoon token create, then pontoon join on it"))
+    Err(UserError::failed(format!("no node can take the segments of {}", name(cluster, node)))
+        .why("all other voters are down or draining")
+        .hint("pontoon members   (shows which are down or draining)")
+        .hint("add a node:  pontoon token create, then pontoon join on it"))
 }
 
-/// The leadership goes to the voter that has applied most, when this node has it and another is up. Gives who was asked
-/// to take it; he is not elected yet.
-pub async fn hand_over_lead(cluster: &Cluster, asks: &Asks) -> Option<NodeId> {
+/// If this node leads, transfers leadership to the reachable voter with the highest applied index. Returns the transfer
+/// target, which is not yet elected.
+pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId> {
     let node = cluster.node();
     if cluster.status().role != Role::Leader {
         return None;
     }
-    let figures = stats::gather(cluster, asks, &Wanted::default(), stats::WITHIN).await;
+    let figures = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
     let voters = cluster.status().voters;
-    let fit = |other: &NodeId, figures: &Figures| *other != node && voters.contains(other) && !figures.deaf;
-    let others = figures.iter().filter(|(other, figures)| fit(other, figures));
+    let is_eligible =
+        |other: &NodeId, figures: &Figures| *other != node && voters.contains(other) && !figures.deaf;
+    let others = figures.iter().filter(|(other, figures)| is_eligible(other, figures));
     let (&heir, _) = others.max_by_key(|(_, figures)| figures.applied)?;
-    let asked = cluster.transfer_leader(heir).await;
-    asked.inspect_err(|error| tracing::warn!(%heir, %error, "the leadership is left behind")).ok()?;
+    let requested = cluster.transfer_leader(heir).await;
+    requested.inspect_err(|error| tracing::warn!(%heir, %error, "leadership transfer failed")).ok()?;
     Some(heir)
 }
 
-/// Returns when another node leads: until then the heir may need this one's entries, and its vote.
-pub async fn until_succeeded(cluster: &Cluster) {
-    let begun = Instant::now();
-    while begun.elapsed() < SUCCEEDED_WITHIN {
+/// Waits until another node leads. Until then the transfer target may need this node's entries and vote.
+pub async fn until_new_leader(cluster: &Cluster) {
+    let started = Instant::now();
+    while started.elapsed() < TRANSFER_TIMEOUT {
         if let Some(leader) = cluster.status().leader.filter(|leader| *leader != cluster.node()) {
-            return tracing::info!(to = name(cluster, leader), took = ?begun.elapsed(), "the lead has moved");
+            return tracing::info!(to = name(cluster, leader), took = ?started.elapsed(), "leadership transferred");
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    tracing::warn!("stopping all the same: no other node has taken the lead");
+    tracing::warn!("stopping anyway: no other node became leader");
 }
 
 pub fn owned(cluster: &Cluster, node: NodeId) -> usize {
@@ -181,26 +183,33 @@ fn name(cluster: &Cluster, node: NodeId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::rpc::Topic;
-    use crate::cluster::rpc::tests::Wire;
-    use crate::segment::Shared;
+    use crate::cluster::rpc::Method;
+    use crate::cluster::rpc::tests::TestNetwork;
+    use crate::segment::NodeContext;
     use crate::segment::migration::tests::join;
     use crate::test_support::{end, member_with, until};
 
-    /// A node that hung kept each stop and each `leave` of the others waiting for two seconds.
+    /// A hung node must not delay another node's stop or `leave` by `APPLY_TIMEOUT`.
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_hangs_is_not_waited_for() {
-        let (dir, wire) = (tempfile::tempdir().unwrap(), Wire::default());
-        let (shared, routes, stop) = member_with(dir.path(), wire.plug(NodeId(1))).await;
-        until(|| routes.to(ipsec::types::Segment(0)).is_some()).await;
-        let Shared { cluster, worker, gateway, lookout, .. } = shared.clone();
-        crate::daemon::tasks::stats::answer(&shared.asks, cluster, worker, gateway, lookout, routes.clone());
+    async fn drain_skips_unresponsive_nodes() {
+        let (dir, network) = (tempfile::tempdir().unwrap(), TestNetwork::default());
+        let (ctx, routes, stop) = member_with(dir.path(), network.connect(NodeId(1))).await;
+        until(|| routes.get(ipsec::types::Segment(0)).is_some()).await;
+        let NodeContext { cluster, worker, gateway, monitor, .. } = ctx.clone();
+        crate::daemon::tasks::stats::register_handler(
+            &ctx.rpc,
+            cluster,
+            worker,
+            gateway,
+            monitor,
+            routes.clone(),
+        );
         routes.set_holds_addresses(true);
-        let other = join(&shared.cluster).await;
-        wire.plug(other).on(Topic::Figures, |_, _: Wanted| std::future::pending::<Figures>());
-        let begun = Instant::now();
-        until_drained(&shared.cluster, &shared.asks, other).await;
-        assert!(begun.elapsed() < APPLIED_WITHIN, "{:?}", begun.elapsed());
-        end(&shared, &stop).await;
+        let other = join(&ctx.cluster).await;
+        network.connect(other).register(Method::Stats, |_, _: Wanted| std::future::pending::<Figures>());
+        let started = Instant::now();
+        until_drained(&ctx.cluster, &ctx.rpc, other).await;
+        assert!(started.elapsed() < APPLY_TIMEOUT, "{:?}", started.elapsed());
+        end(&ctx, &stop).await;
     }
 }

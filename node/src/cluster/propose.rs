@@ -3,26 +3,27 @@
 use raft::state::{Command, Refusal};
 use raft::{Cluster, ProposeError};
 
-use crate::control::Answer;
-use crate::error::Fault;
+use crate::control::ControlResult;
+use crate::error::UserError;
 
-/// Proposes, and says in people's words how it ended.
-pub async fn propose(cluster: &Cluster, command: Command) -> Answer<raft::Committed> {
-    cluster.propose(command).await.map_err(proposed)
+/// Proposes a command, and converts a failure to a user-facing error.
+pub async fn propose(cluster: &Cluster, command: Command) -> ControlResult<raft::Committed> {
+    cluster.propose(command).await.map_err(proposal_error)
 }
 
-/// Why something could not be proposed, for a person.
-pub fn proposed(error: ProposeError) -> Fault {
+/// Converts a proposal error to a user-facing error.
+pub fn proposal_error(error: ProposeError) -> UserError {
     match error {
-        ProposeError::Refused(Refusal::Record(_)) => Fault::failed("another change was faster").why(error),
-        ProposeError::Refused(refusal) => Fault::failed("refused").why(refusal),
+        ProposeError::Refused(Refusal::Record(_)) => {
+            UserError::failed("conflict with a concurrent change").why(error)
+        }
+        ProposeError::Refused(refusal) => UserError::failed("refused").why(refusal),
         ProposeError::NotLeader(_) => {
-            Fault::no_quorum("this node knows no leader that could commit the change")
-                .attempt("pontoon status")
+            UserError::no_quorum("cannot commit the change: no leader is known").hint("pontoon status")
         }
         ProposeError::Unknown => {
-            Fault::timed_out("the change is not committed yet").attempt("pontoon status")
+            UserError::timed_out("the change is not committed yet").hint("pontoon status")
         }
-        ProposeError::Fatal(why) => Fault::failed("this node has stopped").why(why),
+        ProposeError::Fatal(why) => UserError::failed("this node has stopped").why(why),
     }
 }

@@ -1,11 +1,11 @@
-//! What nodes ask each other apart from Raft: a topic, and a message of that topic's own.
+//! Node-to-node RPC outside Raft. A request is a method number followed by that method's message.
 //!
 //! ```text
-//!   ask(node, topic, question) ── link ──> desk of the topic ──> answer
+//!   call(node, method, request) ── link ──> the method's handler ──> response
 //! ```
 //!
-//! A question to this node itself is answered without a link, so that who asks need not care where he is. What cannot be
-//! read, or has no desk yet (the other node has just started), is answered with nothing, which reads as an error here.
+//! A call to this node bypasses the link, so callers treat all nodes alike. A request that cannot be decoded, or has no
+//! handler yet because the node has just started, gets an empty response, which the caller sees as an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,116 +14,117 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use prost::Message;
 use raft::state::NodeId;
-use raft::transport::{AskHandler, BoxFuture, LinkError, TlsLinks};
+use raft::transport::{BoxFuture, LinkError, PeerRpcHandler, TlsLinks};
 
-/// What a question is about. The numbers travel between nodes.
+/// An RPC method. The discriminants are sent on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Topic {
-    /// A promise to acknowledge a silent owner no more (`takeover`).
-    Promise = 1,
-    /// Open for segments, take what comes along with them, give segments away (`moves`).
-    Move = 2,
-    /// Half-open IKE SAs for the standby.
-    Mirror = 3,
-    /// How a node is: how far it has applied, its digest, what it counts.
-    Figures = 4,
-    /// A command of an administrator for the owner of an SA.
+pub enum Method {
+    /// Requests a fence grant: a commitment to stop acknowledging a silent owner (`failover::takeover`).
+    Fence = 1,
+    /// Opens, transfers or gives away segments (`segment::migration`).
+    Migrate = 2,
+    /// Sends half-open IKE SAs to the standby.
+    HalfOpenSync = 3,
+    /// Requests a node's applied index, state digest and counters.
+    Stats = 4,
+    /// Forwards an administrator's command to the owner of an SA.
     Command = 5,
-    /// Sessions of RADIUS servers, for the standby.
-    Accounts = 6,
-    /// What time it is (`clocks`).
+    /// Sends RADIUS accounting sessions to the standby.
+    Accounting = 6,
+    /// Requests a node's time (`daemon::tasks::time_sync`).
     Clock = 7,
-    /// Revocation lists that were fetched (`revocations`).
-    Revocations = 8,
-    /// Another end of a session of a RADIUS server, for its owner.
-    Limit = 9,
+    /// Distributes downloaded CRLs (`crl`).
+    Crl = 8,
+    /// Sends a changed RADIUS session timeout to the SA's owner.
+    SessionTimeout = 9,
 }
 
-const TOPICS: usize = 10;
+const METHOD_SLOTS: usize = 10;
 
-/// Carries a question to another node and its answer back.
-pub trait Carry: Send + Sync {
-    fn carry(
+/// Sends a request to another node and returns its response.
+pub trait RpcTransport: Send + Sync {
+    fn send(
         &self,
         to: NodeId,
-        question: Vec<u8>,
-        within: Duration,
+        request: Vec<u8>,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>>;
 }
 
-impl Carry for TlsLinks {
-    fn carry(
+impl RpcTransport for TlsLinks {
+    fn send(
         &self,
         to: NodeId,
-        question: Vec<u8>,
-        within: Duration,
+        request: Vec<u8>,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
-        Box::pin(self.ask(to, question, within))
+        Box::pin(self.rpc(to, request, timeout))
     }
 }
 
-/// For a node without links: nobody is there.
+/// The transport of a node without links: every peer is unreachable.
 #[derive(Clone, Copy, Debug)]
-pub struct Nobody;
+pub struct NoTransport;
 
-impl Carry for Nobody {
-    fn carry(&self, to: NodeId, _: Vec<u8>, _: Duration) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
+impl RpcTransport for NoTransport {
+    fn send(&self, to: NodeId, _: Vec<u8>, _: Duration) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
         Box::pin(async move { Err(LinkError::Unreachable(format!("there is no link to node {to}"))) })
     }
 }
 
-type Desk = Box<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> + Send + Sync>;
+type Handler = Box<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> + Send + Sync>;
 
-/// Clones are one.
+/// The RPC client and server of a node. Clones share their state.
 #[derive(Clone)]
-pub struct Asks {
-    carry: Arc<dyn Carry>,
-    desks: Arc<[ArcSwapOption<Desk>; TOPICS]>,
+pub struct Rpc {
+    transport: Arc<dyn RpcTransport>,
+    handlers: Arc<[ArcSwapOption<Handler>; METHOD_SLOTS]>,
     me: Arc<ArcSwapOption<NodeId>>,
 }
 
-impl Asks {
-    pub fn new(carry: Arc<dyn Carry>) -> Asks {
-        let desks = Arc::new([const { ArcSwapOption::const_empty() }; TOPICS]);
-        Asks { carry, desks, me: Arc::default() }
+impl Rpc {
+    pub fn new(transport: Arc<dyn RpcTransport>) -> Rpc {
+        let handlers = Arc::new([const { ArcSwapOption::const_empty() }; METHOD_SLOTS]);
+        Rpc { transport, handlers, me: Arc::default() }
     }
 
-    /// Which node we are, once we are one.
-    pub fn is(&self, me: NodeId) {
+    /// Sets this node's ID, once it is a member.
+    pub fn set_node_id(&self, me: NodeId) {
         self.me.store(Some(Arc::new(me)));
     }
 
-    /// This node belongs to no cluster any more: nothing is answered, and what the answers needed is let go of.
+    /// Clears the ID and drops all handlers, when this node leaves its cluster.
     pub fn leave(&self) {
         self.me.store(None);
-        self.desks.iter().for_each(|desk| desk.store(None));
+        self.handlers.iter().for_each(|handler| handler.store(None));
     }
 
-    /// Sets who answers a topic from now on.
-    pub fn on<Q, A, F>(&self, topic: Topic, answer: impl Fn(NodeId, Q) -> F + Send + Sync + 'static)
+    /// Registers the handler of a method, replacing any previous one.
+    pub fn register<Q, A, F>(&self, method: Method, answer: impl Fn(NodeId, Q) -> F + Send + Sync + 'static)
     where
         Q: Message + Default,
         A: Message,
         F: Future<Output = A> + Send + 'static,
     {
-        let desk: Desk = Box::new(move |from, question| match Q::decode(&question[..]) {
-            Ok(question) => {
-                let answer = answer(from, question);
+        let handler: Handler = Box::new(move |from, request| match Q::decode(&request[..]) {
+            Ok(request) => {
+                let answer = answer(from, request);
                 Box::pin(async move { Some(answer.await.encode_to_vec()) })
             }
             Err(_) => Box::pin(async { None }),
         });
-        self.desks[topic as usize].store(Some(Arc::new(desk)));
+        self.handlers[method as usize].store(Some(Arc::new(handler)));
     }
 
-    /// What the links call for a question that came in. One octet before an answer says that there is one.
-    pub fn handler(&self) -> AskHandler {
-        let asks = self.clone();
-        Arc::new(move |from, question| {
-            let asks = asks.clone();
+    /// Returns the callback for incoming requests. It prefixes each response with one octet, to distinguish an empty
+    /// response from none.
+    pub fn handler(&self) -> PeerRpcHandler {
+        let rpc = self.clone();
+        Arc::new(move |from, request| {
+            let rpc = rpc.clone();
             Box::pin(async move {
-                match asks.answer(from, question).await {
+                match rpc.dispatch(from, request).await {
                     Some(mut answer) => {
                         answer.insert(0, 1);
                         answer
@@ -134,37 +135,38 @@ impl Asks {
         })
     }
 
-    /// Asks `to`, which may be this node.
-    pub async fn ask<A: Message + Default>(
+    /// Calls `method` on node `to`, which may be this node.
+    pub async fn call<A: Message + Default>(
         &self,
         to: NodeId,
-        topic: Topic,
-        question: &impl Message,
-        within: Duration,
+        method: Method,
+        request: &impl Message,
+        timeout: Duration,
     ) -> Result<A, LinkError> {
-        let mut octets = vec![topic as u8];
-        question.encode(&mut octets).map_err(|error| LinkError::Failed(error.to_string()))?;
+        let mut encoded = vec![method as u8];
+        request.encode(&mut encoded).map_err(|error| LinkError::Failed(error.to_string()))?;
         let answer = if self.me.load().as_deref() == Some(&to) {
-            let answer = tokio::time::timeout(within, self.answer(to, octets)).await;
+            let answer = tokio::time::timeout(timeout, self.dispatch(to, encoded)).await;
             answer.map_err(|_| LinkError::TimedOut)?
         } else {
-            let answer = self.carry.carry(to, octets, within).await?;
+            let answer = self.transport.send(to, encoded, timeout).await?;
             answer.split_first().map(|(_, answer)| answer.to_vec())
         };
-        let unanswered = || LinkError::Failed(format!("node {to} does not answer that"));
-        A::decode(&answer.ok_or_else(unanswered)?[..]).map_err(|_| unanswered())
+        let no_response =
+            || LinkError::Failed(format!("node {to} returned no valid response to the request"));
+        A::decode(&answer.ok_or_else(no_response)?[..]).map_err(|_| no_response())
     }
 
-    async fn answer(&self, from: NodeId, question: Vec<u8>) -> Option<Vec<u8>> {
-        let (&topic, question) = question.split_first()?;
-        let desk = self.desks.get(usize::from(topic))?.load_full()?;
-        desk(from, question.to_vec()).await
+    async fn dispatch(&self, from: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
+        let (&method, request) = request.split_first()?;
+        let handler = self.handlers.get(usize::from(method))?.load_full()?;
+        handler(from, request.to_vec()).await
     }
 }
 
-impl fmt::Debug for Asks {
+impl fmt::Debug for Rpc {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Asks(node {:?})", self.me.load())
+        write!(f, "Rpc(node {:?})", self.me.load())
     }
 }
 
@@ -175,45 +177,45 @@ pub mod tests {
 
     use super::*;
 
-    /// A wire between nodes of one process, which can be cut.
+    /// An in-process network between test nodes, from which nodes can be disconnected.
     #[derive(Clone, Default)]
-    #[expect(missing_debug_implementations, reason = "a test's")]
-    pub struct Wire(Arc<Mutex<HashMap<NodeId, AskHandler>>>);
+    #[expect(missing_debug_implementations, reason = "test helper")]
+    pub struct TestNetwork(Arc<Mutex<HashMap<NodeId, PeerRpcHandler>>>);
 
-    struct End {
-        wire: Wire,
+    struct TestTransport {
+        network: TestNetwork,
         me: NodeId,
     }
 
-    impl Wire {
-        pub fn plug(&self, me: NodeId) -> Asks {
-            let asks = Asks::new(Arc::new(End { wire: self.clone(), me }));
-            asks.is(me);
-            self.lock().insert(me, asks.handler());
-            asks
+    impl TestNetwork {
+        pub fn connect(&self, me: NodeId) -> Rpc {
+            let rpc = Rpc::new(Arc::new(TestTransport { network: self.clone(), me }));
+            rpc.set_node_id(me);
+            self.lock().insert(me, rpc.handler());
+            rpc
         }
 
-        pub fn cut(&self, node: NodeId) {
+        pub fn disconnect(&self, node: NodeId) {
             self.lock().remove(&node);
         }
 
-        fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<NodeId, AskHandler>> {
+        fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<NodeId, PeerRpcHandler>> {
             self.0.lock().unwrap_or_else(PoisonError::into_inner)
         }
     }
 
-    impl Carry for End {
-        fn carry(
+    impl RpcTransport for TestTransport {
+        fn send(
             &self,
             to: NodeId,
-            question: Vec<u8>,
-            within: Duration,
+            request: Vec<u8>,
+            timeout: Duration,
         ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
-            let desk = self.wire.lock().get(&to).cloned();
+            let handler = self.network.lock().get(&to).cloned();
             let me = self.me;
             Box::pin(async move {
-                let desk = desk.ok_or_else(|| LinkError::Unreachable("cut".into()))?;
-                tokio::time::timeout(within, desk(me, question)).await.map_err(|_| LinkError::TimedOut)
+                let handler = handler.ok_or_else(|| LinkError::Unreachable("cut".into()))?;
+                tokio::time::timeout(timeout, handler(me, request)).await.map_err(|_| LinkError::TimedOut)
             })
         }
     }
@@ -225,35 +227,38 @@ pub mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_finds_its_desk_here_and_elsewhere() {
-        let wire = Wire::default();
-        let (a, b) = (wire.plug(NodeId(1)), wire.plug(NodeId(2)));
-        for asks in [&a, &b] {
-            asks.on(Topic::Figures, |from: NodeId, question: Number| async move {
-                Number { n: 10 * question.n + from.0 }
+    async fn request_reaches_local_and_remote_handlers() {
+        let network = TestNetwork::default();
+        let (a, b) = (network.connect(NodeId(1)), network.connect(NodeId(2)));
+        for rpc in [&a, &b] {
+            rpc.register(Method::Stats, |from: NodeId, request: Number| async move {
+                Number { n: 10 * request.n + from.0 }
             });
         }
-        let ask = async |to: u64, topic| {
-            let within = Duration::from_secs(1);
-            a.ask::<Number>(NodeId(to), topic, &Number { n: 4 }, within).await.map(|answer| answer.n)
+        let ask = async |to: u64, method| {
+            let timeout = Duration::from_secs(1);
+            a.call::<Number>(NodeId(to), method, &Number { n: 4 }, timeout).await.map(|answer| answer.n)
         };
-        assert_eq!(ask(1, Topic::Figures).await, Ok(41));
-        assert_eq!(ask(2, Topic::Figures).await, Ok(41), "it is told who asks");
-        assert!(matches!(ask(2, Topic::Command).await, Err(LinkError::Failed(_))), "nobody answers that");
-        assert!(matches!(ask(3, Topic::Figures).await, Err(LinkError::Unreachable(_))));
-        wire.cut(NodeId(2));
-        assert!(matches!(ask(2, Topic::Figures).await, Err(LinkError::Unreachable(_))));
+        assert_eq!(ask(1, Method::Stats).await, Ok(41));
+        assert_eq!(ask(2, Method::Stats).await, Ok(41), "the handler receives the caller's ID");
+        assert!(
+            matches!(ask(2, Method::Command).await, Err(LinkError::Failed(_))),
+            "no handler is registered"
+        );
+        assert!(matches!(ask(3, Method::Stats).await, Err(LinkError::Unreachable(_))));
+        network.disconnect(NodeId(2));
+        assert!(matches!(ask(2, Method::Stats).await, Err(LinkError::Unreachable(_))));
     }
 
     #[tokio::test]
-    async fn an_empty_answer_is_one_and_rubbish_has_none() {
-        let wire = Wire::default();
-        let a = wire.plug(NodeId(1));
-        a.on(Topic::Mirror, |_, _: Number| async { Number { n: 0 } });
+    async fn empty_response_is_valid_and_invalid_request_gets_none() {
+        let network = TestNetwork::default();
+        let a = network.connect(NodeId(1));
+        a.register(Method::HalfOpenSync, |_, _: Number| async { Number { n: 0 } });
         let handler = a.handler();
-        assert_eq!(handler(NodeId(2), vec![Topic::Mirror as u8]).await, [1]);
-        for rubbish in [vec![], vec![0], vec![99, 1], vec![Topic::Mirror as u8, 0xff]] {
-            assert!(handler(NodeId(2), rubbish).await.is_empty());
+        assert_eq!(handler(NodeId(2), vec![Method::HalfOpenSync as u8]).await, [1]);
+        for invalid in [vec![], vec![0], vec![99, 1], vec![Method::HalfOpenSync as u8, 0xff]] {
+            assert!(handler(NodeId(2), invalid).await.is_empty());
         }
     }
 }

@@ -1,7 +1,7 @@
-//! How the other nodes are: gathered when somebody asks for `status`, `members`, `segments` or `sas`, never stored.
+//! Per-node statistics, gathered on demand for `status`, `members`, `segments` and `sas`, and never stored.
 //!
-//! Every member is asked at the same time; one that does not answer in time is left out, and whoever reads the result
-//! says so. Nothing here is decided upon: what a node may do, log and leases say.
+//! All members are queried concurrently. One that does not respond in time is omitted, and the caller reports that.
+//! Safety never depends on these values, only on the log and the leases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,23 +12,23 @@ use raft::{Cluster, Role};
 use tokio::task::JoinSet;
 
 use crate::cluster::replication::ReplicaFigures;
-use crate::cluster::rpc::{Asks, Topic};
+use crate::cluster::rpc::{Method, Rpc};
 use crate::config::active::host::Host;
 
-/// How long `status` waits for the others: longer than any healthy node takes, shorter than a person minds.
-pub const WITHIN: Duration = Duration::from_millis(500);
+/// Time that `status` waits for other nodes: enough for a healthy node, and short enough for interactive use.
+pub const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Wanted {
-    /// To be answered once so much of the log is applied; until then it waits.
+    /// Delay the response until the log is applied up to this index.
     #[prost(uint64, tag = "1")]
     pub applied: u64,
     #[prost(bool, tag = "2")]
     pub digest: bool,
-    /// What was counted for the children that are served there.
+    /// Include the counters of the Child SAs that the node serves.
     #[prost(bool, tag = "3")]
     pub children: bool,
-    /// The addresses and settings of the node's machine.
+    /// Include the addresses and settings of the node's machine.
     #[prost(bool, tag = "20")]
     pub host: bool,
 }
@@ -43,40 +43,40 @@ pub struct Figures {
     pub committed: Option<u64>,
     #[prost(uint64, tag = "4")]
     pub applied: u64,
-    /// Of the state as of `applied`; empty when it was not asked for.
+    /// Digest of the state at `applied`; empty unless requested.
     #[prost(bytes = "vec", tag = "5")]
     pub digest: Vec<u8>,
-    /// One bit a segment: its actor runs there.
+    /// Bitmap of the segments whose actors run on the node.
     #[prost(bytes = "vec", tag = "6")]
     pub served: Vec<u8>,
-    /// One bit a segment: it is about to go to another node.
+    /// Bitmap of the segments that are about to migrate away.
     #[prost(bytes = "vec", tag = "7")]
     pub leaving: Vec<u8>,
     #[prost(message, repeated, tag = "8")]
     pub children: Vec<ChildFigures>,
-    /// Its release rejects RADIUS restrictions and reads `ignore_attributes`.
+    /// The node's release rejects RADIUS restrictions and reads `ignore_attributes`.
     #[prost(bool, tag = "40")]
     pub checks_restrictions: bool,
-    /// Its neighbours have been told that the service addresses are there.
+    /// The node has announced the service addresses.
     #[prost(bool, tag = "9")]
     pub holds_addresses: bool,
-    /// It has no answers from a majority to its probes.
+    /// The node is isolated: a majority does not acknowledge its heartbeats.
     #[prost(bool, tag = "10")]
     pub deaf: bool,
-    /// The configuration revision in force there. Older releases do not send it.
+    /// The node's active configuration revision. Older releases do not send it.
     #[prost(uint64, optional, tag = "20")]
     pub enforced_revision: Option<u64>,
-    /// Why it does not enforce all of the newest revision.
+    /// The reason why the node does not fully enforce the newest revision.
     #[prost(string, optional, tag = "21")]
     pub config_problem: Option<String>,
-    /// A `Host` as JSON; empty when it was not asked for.
+    /// A `Host` as JSON; empty unless requested.
     #[prost(bytes = "vec", tag = "22")]
     pub host: Vec<u8>,
     #[prost(message, optional, tag = "23")]
     pub replica: Option<ReplicaFigures>,
 }
 
-/// What was counted for one child.
+/// The counters of one Child SA.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ChildFigures {
     #[prost(fixed32, tag = "1")]
@@ -95,7 +95,7 @@ pub struct ChildFigures {
 
 impl Figures {
     pub fn role(&self) -> Option<Role> {
-        ROLES.into_iter().find(|&role| number(role) == self.role)
+        ROLES.into_iter().find(|&role| role_number(role) == self.role)
     }
 
     pub fn host(&self) -> Option<Host> {
@@ -103,11 +103,11 @@ impl Figures {
     }
 
     pub fn serves(&self, segment: Segment) -> bool {
-        bit(&self.served, segment)
+        is_bit_set(&self.served, segment)
     }
 
     pub fn is_leaving(&self, segment: Segment) -> bool {
-        bit(&self.leaving, segment)
+        is_bit_set(&self.leaving, segment)
     }
 
     pub fn child(&self, spi_in: ChildSpi) -> Option<&ChildFigures> {
@@ -117,7 +117,7 @@ impl Figures {
 
 const ROLES: [Role; 5] = [Role::Learner, Role::Follower, Role::Candidate, Role::Leader, Role::Shutdown];
 
-pub fn number(role: Role) -> u32 {
+pub fn role_number(role: Role) -> u32 {
     match role {
         Role::Learner => 1,
         Role::Follower => 2,
@@ -127,7 +127,7 @@ pub fn number(role: Role) -> u32 {
     }
 }
 
-pub fn bits(holds: impl Fn(Segment) -> bool) -> Vec<u8> {
+pub fn bitmap(holds: impl Fn(Segment) -> bool) -> Vec<u8> {
     let mut bits = vec![0; Segment::COUNT / 8];
     for segment in Segment::all().filter(|&segment| holds(segment)) {
         bits[usize::from(segment.0 / 8)] |= 1 << (segment.0 % 8);
@@ -135,38 +135,38 @@ pub fn bits(holds: impl Fn(Segment) -> bool) -> Vec<u8> {
     bits
 }
 
-fn bit(bits: &[u8], segment: Segment) -> bool {
+fn is_bit_set(bits: &[u8], segment: Segment) -> bool {
     bits.get(usize::from(segment.0 / 8)).is_some_and(|octet| octet & (1 << (segment.0 % 8)) != 0)
 }
 
-/// Of all members that answer within `within`, this node among them.
+/// Gathers the statistics of all members that respond within `timeout`, including this node.
 pub async fn gather(
     cluster: &Cluster,
-    asks: &Asks,
+    rpc: &Rpc,
     wanted: &Wanted,
-    within: Duration,
+    timeout: Duration,
 ) -> BTreeMap<NodeId, Figures> {
     let state = cluster.state();
-    gather_from(state.members().iter().map(|member| member.id), asks, wanted, within).await
+    gather_from(state.members().iter().map(|member| member.id), rpc, wanted, timeout).await
 }
 
-/// The same of some of them.
+/// Gathers the statistics of those `nodes` that respond within `timeout`.
 pub async fn gather_from(
     nodes: impl Iterator<Item = NodeId>,
-    asks: &Asks,
+    rpc: &Rpc,
     wanted: &Wanted,
-    within: Duration,
+    timeout: Duration,
 ) -> BTreeMap<NodeId, Figures> {
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for node in nodes {
-        let (asks, wanted) = (asks.clone(), wanted.clone());
-        asked.spawn(async move {
-            let figures = asks.ask::<Figures>(node, Topic::Figures, &wanted, within).await;
+        let (rpc, wanted) = (rpc.clone(), wanted.clone());
+        requests.spawn(async move {
+            let figures = rpc.call::<Figures>(node, Method::Stats, &wanted, timeout).await;
             figures.ok().map(|figures| (node, figures))
         });
     }
     let mut all = BTreeMap::new();
-    while let Some(answered) = asked.join_next().await {
+    while let Some(answered) = requests.join_next().await {
         all.extend(answered.ok().flatten());
     }
     all
@@ -180,23 +180,27 @@ mod tests {
 
     impl Figures {
         pub(crate) fn with_role(role: Role) -> Figures {
-            Figures { role: number(role), ..Figures::default() }
+            Figures { role: role_number(role), ..Figures::default() }
         }
     }
 
     #[test]
-    fn segments_and_roles_survive_the_way() {
+    fn segment_bitmaps_and_role_round_trip() {
         let figures = Figures {
-            served: bits(|segment| segment.0 % 3 == 0),
-            leaving: bits(|segment| segment.0 == 255),
-            role: number(Role::Leader),
+            served: bitmap(|segment| segment.0 % 3 == 0),
+            leaving: bitmap(|segment| segment.0 == 255),
+            role: role_number(Role::Leader),
             ..Figures::default()
         };
         assert!(Segment::all().all(|segment| figures.serves(segment) == (segment.0 % 3 == 0)));
         assert!(Segment::all().all(|segment| figures.is_leaving(segment) == (segment.0 == 255)));
         assert_eq!(figures.role(), Some(Role::Leader));
         let nothing = Figures::default();
-        assert_eq!((nothing.role(), nothing.serves(Segment(0))), (None, false), "of a node that says little");
+        assert_eq!(
+            (nothing.role(), nothing.serves(Segment(0))),
+            (None, false),
+            "defaults of an empty response"
+        );
     }
 
     #[test]
@@ -213,13 +217,13 @@ mod tests {
             next_number: 5,
         };
         let figures = Figures {
-            role: number(Role::Leader),
+            role: role_number(Role::Leader),
             term: 7,
             committed: Some(301),
             applied: 300,
             digest: vec![9; 32],
-            served: bits(|segment| segment.0 % 2 == 0),
-            leaving: bits(|segment| segment.0 == 255),
+            served: bitmap(|segment| segment.0 % 2 == 0),
+            leaving: bitmap(|segment| segment.0 == 255),
             children: vec![child],
             checks_restrictions: false,
             holds_addresses: true,

@@ -1,15 +1,16 @@
-//! The time of the cluster: stamps in the log, ages and lifetimes go by it on every node (CL-53).
+//! Cluster time, which every node uses for log timestamps, ages and lifetimes (CL-53).
 //!
 //! ```text
-//!   the clocks of all members ──> the middle of them ──┐ slowly
-//!   the monotonic clock of this machine ───────────────┴──────> Calendar::utc ──> proposals, ages, certificates
+//!   clocks of all members ──> median ──┐ slewed
+//!   local monotonic clock ─────────────┴──────> ClusterClock::utc ──> proposals, ages, certificates
 //! ```
 //!
-//! How old an SA is, its next owner finds by what another node has written down. By its own clock alone, one that is hours off
-//! would end tunnels that it takes over, and have others ended that it has stamped. So no single clock moves this time: the
-//! monotonic clock carries it on, and it follows the middle of all clocks (`clocks`), a tenth faster or slower than real
-//! time at most. Whatever NTP or an administrator does to a minority of the clocks, it stays right; where most are set anew,
-//! nothing ends before nine tenths of its time. Only what is off by more than a day is put right at once.
+//! A new owner computes an SA's age from a timestamp that another node wrote. With local clocks, a node that is hours
+//! off would expire the tunnels that it takes over, and make others expire those that it stamped. Cluster time
+//! therefore depends on no single clock: it advances with the monotonic clock and slews towards the median of all
+//! clocks (`daemon::tasks::time_sync`), by at most 10% of real time. Changes to a minority of the clocks do not affect
+//! it. If a majority is stepped, nothing expires before 90% of its lifetime. Only an error of a day or more is
+//! corrected in one step.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -19,31 +20,31 @@ use ipsec::types::Millis;
 
 use crate::io::clock::{Clock, SystemClock};
 
-/// UTC less `Clock::now`, in milliseconds: what two clocks have in common, whenever they are read.
+/// UTC minus `Clock::now`, in milliseconds. Offsets are comparable whenever they were read.
 pub type Offset = i64;
 
-/// The calendar moves by at most one part in so many of the time that passes.
-const SLOWNESS: i64 = 10;
+/// Cluster time slews by at most the elapsed time divided by this.
+const SLEW_DIVISOR: i64 = 10;
 
-/// Clocks that are so far off were never right.
-const STEP_FROM_MS: i64 = 24 * 3_600 * 1_000;
+/// An error of at least this size is stepped rather than slewed: the time was never correct.
+const STEP_THRESHOLD_MS: i64 = 24 * 3_600 * 1_000;
 
-/// Before it is known. No machine was started in 1970.
+/// Marks an unknown offset. No real offset is zero, since no machine booted in 1970.
 const UNKNOWN: Offset = 0;
 
-/// Clones are one.
+/// The cluster time. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct Calendar(Arc<AtomicI64>);
+pub struct ClusterClock(Arc<AtomicI64>);
 
-impl Calendar {
-    /// Milliseconds of UTC since 1970. Before anything is known of the others, by the clock of this machine.
+impl ClusterClock {
+    /// Returns milliseconds since the Unix epoch. Uses the local clock until the cluster's offset is known.
     //= CL-53
     pub fn utc(&self) -> Millis {
-        let offset = self.offset().unwrap_or_else(own_clock);
+        let offset = self.offset().unwrap_or_else(local_offset);
         Millis(SystemClock.now().0.saturating_add_signed(offset))
     }
 
-    /// `None` until it is known.
+    /// Returns `None` until the offset is known.
     pub fn offset(&self) -> Option<Offset> {
         Some(self.0.load(Relaxed)).filter(|offset| *offset != UNKNOWN)
     }
@@ -53,14 +54,14 @@ impl Calendar {
     }
 }
 
-/// Of the clock of this machine, which may step.
-pub fn own_clock() -> Offset {
+/// Returns the offset of the local wall clock, which may step.
+pub fn local_offset() -> Offset {
     SystemClock.utc().0 as Offset - SystemClock.now().0 as Offset
 }
 
-/// The middle of some clocks. Where there are two, all that is between them is as good: then `now` moves least. A cluster that
-/// begins takes the earlier one, by which nothing is too old.
-pub fn middle(clocks: impl Iterator<Item = Offset>, now: Option<Offset>) -> Option<Offset> {
+/// Returns the median of `clocks`. With an even count, any value between the two middle ones qualifies, and the one
+/// nearest to `now` is chosen. A new cluster takes the earlier one, so that nothing expires early.
+pub fn median(clocks: impl Iterator<Item = Offset>, now: Option<Offset>) -> Option<Offset> {
     let mut clocks: Vec<Offset> = clocks.collect();
     clocks.sort_unstable();
     let last = clocks.len().checked_sub(1)?;
@@ -68,10 +69,10 @@ pub fn middle(clocks: impl Iterator<Item = Offset>, now: Option<Offset>) -> Opti
     Some(now.map_or(earlier, |now| now.clamp(earlier, later)))
 }
 
-/// Where the calendar is `passed_ms` later, on its way to `middle`.
-pub fn approach(now: Offset, middle: Offset, passed_ms: u64) -> Offset {
-    let (off, most) = (middle - now, passed_ms as i64 / SLOWNESS);
-    now + if off.abs() < STEP_FROM_MS { off.clamp(-most, most) } else { off }
+/// Returns the offset after slewing from `now` towards `target` for `passed_ms`.
+pub fn slew(now: Offset, target: Offset, passed_ms: u64) -> Offset {
+    let (off, limit) = (target - now, passed_ms as i64 / SLEW_DIVISOR);
+    now + if off.abs() < STEP_THRESHOLD_MS { off.clamp(-limit, limit) } else { off }
 }
 
 #[cfg(test)]
@@ -82,27 +83,27 @@ mod tests {
 
     //= test CL-53
     #[test]
-    fn no_single_clock_moves_the_middle() {
+    fn no_single_clock_moves_the_median() {
         for (clocks, now, found) in [
             (&[][..], None, None),
             (&[7], None, Some(7)),
             (&[7], Some(0), Some(7)),
             (&[0, 5, HOUR], Some(3), Some(5)),
             (&[-HOUR, 0, 5], Some(3), Some(0)),
-            // Nobody knows which of two is right.
+            // With two clocks, either could be the correct one.
             (&[0, HOUR], Some(2), Some(2)),
             (&[0, HOUR], Some(-9), Some(0)),
             (&[0, HOUR], None, Some(0)),
             (&[-HOUR, -1, 3, HOUR], Some(1), Some(1)),
             (&[-2 * HOUR, -HOUR, 0, HOUR, 2 * HOUR], Some(50), Some(0)),
         ] {
-            assert_eq!(middle(clocks.iter().copied(), now), found, "{clocks:?} {now:?}");
+            assert_eq!(median(clocks.iter().copied(), now), found, "{clocks:?} {now:?}");
         }
     }
 
     #[test]
-    fn the_calendar_goes_slowly_where_most_clocks_are_set_anew() {
-        for (middle, passed_ms, then) in [
+    fn cluster_time_slews_unless_off_by_a_day() {
+        for (target, passed_ms, then) in [
             (3, 1_000, 3),
             (-3, 1_000, -3),
             (HOUR, 1_000, 100),
@@ -111,16 +112,16 @@ mod tests {
             (24 * HOUR, 1_000, 24 * HOUR),
             (-30 * 24 * HOUR, 1_000, -30 * 24 * HOUR),
         ] {
-            assert_eq!(approach(0, middle, passed_ms), then, "{middle} after {passed_ms} ms");
+            assert_eq!(slew(0, target, passed_ms), then, "{target} after {passed_ms} ms");
         }
     }
 
     #[test]
-    fn this_machine_alone_goes_by_its_own_clock() {
-        let calendar = Calendar::default();
-        assert!(SystemClock.utc().0.abs_diff(calendar.utc().0) < 5_000 && calendar.offset().is_none());
-        calendar.set(own_clock() - HOUR);
-        let behind = SystemClock.utc().0 - calendar.utc().0;
+    fn local_clock_is_used_until_offset_is_set() {
+        let clock = ClusterClock::default();
+        assert!(SystemClock.utc().0.abs_diff(clock.utc().0) < 5_000 && clock.offset().is_none());
+        clock.set(local_offset() - HOUR);
+        let behind = SystemClock.utc().0 - clock.utc().0;
         assert!(behind.abs_diff(HOUR as u64) < 5_000, "{behind} ms");
     }
 }

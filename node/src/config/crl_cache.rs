@@ -1,14 +1,13 @@
-//! The lists that were fetched, by the address that they came from: in memory, and in the data directory for the
-//! process after this one.
+//! Caches fetched CRLs by URL, in memory and in the data directory so that they survive a restart.
 //!
-//! Files are read as what comes from strangers: the authority's signature counts, not the place.
+//! Cached files are untrusted input: only the CA's signature makes them valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crypto::certificate::{BadList, Certificate, IssuerId, RevocationList};
+use crypto::certificate::{Certificate, CrlError, IssuerId, RevocationList};
 use crypto::hash::sha256;
 use ipsec::policy::Gateway;
 use tokio::time::Instant;
@@ -18,150 +17,154 @@ use crate::config::read_bounded;
 /// The largest CRL that is downloaded or read from the cache.
 pub const CRL_LEN_MAX: usize = 16 << 20;
 
-/// In the data directory.
+/// The subdirectory of the data directory.
 const FOLDER: &str = "revocations";
 
-/// Clones are one.
+/// The newest CRL for each URL. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub struct Shelf(Arc<Inner>);
+pub struct CrlCache(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// `None`: nothing outlives the process.
+    /// `None` disables persistence.
     dir: Option<PathBuf>,
-    held: Mutex<BTreeMap<String, Held>>,
+    entries: Mutex<BTreeMap<String, CachedCrl>>,
 }
 
-/// The newest list of one address.
+/// The newest CRL from one URL.
 #[derive(Clone, Debug)]
-pub struct Held {
+pub struct CachedCrl {
     pub list: Arc<RevocationList>,
-    /// Of its octets.
+    /// SHA-256 of the DER encoding.
     pub hash: [u8; 32],
-    /// When some node has last found it to be the newest there is; `None`: not in this process' time.
-    pub seen: Option<Instant>,
+    /// When any node last confirmed that this is the newest CRL. `None` if that is unknown to this process.
+    pub confirmed_at: Option<Instant>,
 }
 
-/// What became of octets that came for an address.
+/// The result of storing a valid CRL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum StoreOutcome {
     New,
-    /// They are what we have.
+    /// The CRL is already cached.
     Same,
 }
 
-/// Why they count for nothing.
+/// The reason why a CRL is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum CrlRejection {
     #[error("{}", .0.text())]
-    Bad(BadList),
-    #[error("several lists at one address")]
+    Bad(CrlError),
+    #[error("the file contains more than one CRL")]
     Several,
-    #[error("it is older than the list in force")]
+    #[error("it is older than the CRL in force")]
     Older,
 }
 
-impl Shelf {
-    pub fn open(data_dir: &Path) -> Shelf {
-        Shelf(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), held: Mutex::default() }))
+impl CrlCache {
+    pub fn open(data_dir: &Path) -> CrlCache {
+        CrlCache(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), entries: Mutex::default() }))
     }
 
-    /// Removes what is in `data_dir`, of a cluster that this node has left.
+    /// Removes the CRLs in `data_dir` after this node has left its cluster.
     pub fn remove(data_dir: &Path) {
         match std::fs::remove_dir_all(data_dir.join(FOLDER)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::warn!(%error, "cannot remove the revocation lists of an earlier membership");
+                tracing::warn!(%error, "cannot remove the CRLs of a previous membership");
             }
             _ => {}
         }
     }
 
-    pub fn get(&self, url: &str) -> Option<Held> {
-        self.held().get(url).cloned()
+    pub fn get(&self, url: &str) -> Option<CachedCrl> {
+        self.entries().get(url).cloned()
     }
 
-    pub fn all(&self) -> Vec<(String, Held)> {
-        self.held().iter().map(|(url, held)| (url.clone(), held.clone())).collect()
+    pub fn all(&self) -> Vec<(String, CachedCrl)> {
+        self.entries().iter().map(|(url, cached)| (url.clone(), cached.clone())).collect()
     }
 
-    /// Puts in force what is here for a configuration, which then needs not wait for anybody.
+    /// Loads the cached CRLs into `gateway`, so that it need not wait for a download.
     pub fn fill(&self, gateway: &Gateway) {
         for source in &gateway.crl_sources {
             for url in &source.urls {
-                if let Some(list) = self.believed(url, &source.certificates) {
+                if let Some(list) = self.verified(url, &source.certificates) {
                     gateway.revocations.put(list);
                 }
             }
         }
     }
 
-    /// The list of an address, if one of these authorities has signed it.
-    fn believed(&self, url: &str, authorities: &[Certificate]) -> Option<Arc<RevocationList>> {
-        let held = self.get(url).map(|held| held.list);
-        let of_them =
-            |list: &Arc<RevocationList>| authorities.iter().any(|it| IssuerId::of(it) == list.issuer());
-        if held.as_ref().is_none_or(|list| !of_them(list)) {
-            let octets = match held {
-                // The certificates are others now.
+    /// Returns the CRL for `url`, if one of `cas` has signed it.
+    fn verified(&self, url: &str, cas: &[Certificate]) -> Option<Arc<RevocationList>> {
+        let cached = self.get(url).map(|cached| cached.list);
+        let is_from_cas = |list: &Arc<RevocationList>| cas.iter().any(|it| IssuerId::of(it) == list.issuer());
+        if cached.as_ref().is_none_or(|list| !is_from_cas(list)) {
+            let octets = match cached {
+                // The CA certificates have changed.
                 Some(list) => list.as_der().to_vec(),
                 None => read_bounded(&self.file(url)?, CRL_LEN_MAX).ok()?,
             };
-            self.held().remove(url);
-            self.judge(url, &octets, authorities).ok()?;
+            self.entries().remove(url);
+            self.verify_and_insert(url, &octets, cas).ok()?;
         }
-        self.get(url).map(|held| held.list)
+        self.get(url).map(|cached| cached.list)
     }
 
-    /// Judges octets that came for an address, and keeps them when there is none that is newer. Blocks: a long list
-    /// takes a while.
-    pub fn take(&self, url: &str, octets: &[u8], authorities: &[Certificate]) -> Result<Taken, Refused> {
-        let taken = self.judge(url, octets, authorities)?;
-        if taken == Taken::New
-            && let Some((file, held)) = self.file(url).zip(self.get(url))
-            && let Err(error) = write(&file, held.list.as_der())
+    /// Verifies a CRL received for `url`, and stores it unless a newer one is cached. Blocks, noticeably so for a large
+    /// CRL.
+    pub fn store(&self, url: &str, octets: &[u8], cas: &[Certificate]) -> Result<StoreOutcome, CrlRejection> {
+        let outcome = self.verify_and_insert(url, octets, cas)?;
+        if outcome == StoreOutcome::New
+            && let Some((file, cached)) = self.file(url).zip(self.get(url))
+            && let Err(error) = write(&file, cached.list.as_der())
         {
-            // The others have it, too.
-            tracing::warn!(%error, file = %file.display(), "cannot keep a revocation list for the next start");
+            // Not fatal: the other nodes also have the CRL.
+            tracing::warn!(%error, file = %file.display(), "cannot save CRL to disk");
         }
-        Ok(taken)
+        Ok(outcome)
     }
 
-    fn judge(&self, url: &str, octets: &[u8], authorities: &[Certificate]) -> Result<Taken, Refused> {
-        if self.get(url).is_some_and(|held| held.list.as_der() == octets) {
-            return Ok(Taken::Same);
+    fn verify_and_insert(
+        &self,
+        url: &str,
+        octets: &[u8],
+        cas: &[Certificate],
+    ) -> Result<StoreOutcome, CrlRejection> {
+        if self.get(url).is_some_and(|cached| cached.list.as_der() == octets) {
+            return Ok(StoreOutcome::Same);
         }
-        let mut lists = RevocationList::all_of(octets, authorities).map_err(Refused::Bad)?;
-        let list = Arc::new(lists.pop().filter(|_| lists.is_empty()).ok_or(Refused::Several)?);
+        let mut lists = RevocationList::parse_all(octets, cas).map_err(CrlRejection::Bad)?;
+        let list = Arc::new(lists.pop().filter(|_| lists.is_empty()).ok_or(CrlRejection::Several)?);
         let hash = sha256(&[list.as_der()]);
-        let mut all = self.held();
+        let mut all = self.entries();
         match all.get(url) {
-            Some(held) if held.hash == hash => return Ok(Taken::Same),
-            Some(held) if !list.is_newer_than(&held.list) => return Err(Refused::Older),
+            Some(cached) if cached.hash == hash => return Ok(StoreOutcome::Same),
+            Some(cached) if !list.is_newer_than(&cached.list) => return Err(CrlRejection::Older),
             _ => {}
         }
-        all.insert(url.to_owned(), Held { list, hash, seen: None });
-        Ok(Taken::New)
+        all.insert(url.to_owned(), CachedCrl { list, hash, confirmed_at: None });
+        Ok(StoreOutcome::New)
     }
 
-    /// Somebody has found at that time that there is nothing newer.
+    /// Records that a node found no newer CRL at time `seen`.
     pub fn confirm(&self, url: &str, seen: Instant) {
-        if let Some(held) = self.held().get_mut(url) {
-            held.seen = held.seen.max(Some(seen));
+        if let Some(cached) = self.entries().get_mut(url) {
+            cached.confirmed_at = cached.confirmed_at.max(Some(seen));
         }
     }
 
-    /// Whether there is something newer, is to be looked at anew.
-    pub fn doubt(&self) {
-        self.held().values_mut().for_each(|held| held.seen = None);
+    /// Clears all confirmations, so that every CRL is fetched again.
+    pub fn mark_unconfirmed(&self) {
+        self.entries().values_mut().for_each(|cached| cached.confirmed_at = None);
     }
 
-    /// Forgets the lists of all other addresses.
+    /// Removes the CRLs of all URLs not in `urls`.
     pub fn retain(&self, urls: &BTreeSet<&str>) {
-        self.held().retain(|url, _| urls.contains(url.as_str()));
+        self.entries().retain(|url, _| urls.contains(url.as_str()));
         let files: Vec<PathBuf> = urls.iter().filter_map(|url| self.file(url)).collect();
         let entries = self.0.dir.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten();
         for entry in entries.filter_map(Result::ok).filter(|entry| !files.contains(&entry.path())) {
-            // What stays takes room and is read by nobody.
+            // A leftover file only wastes space; it is never read.
             let _ = std::fs::remove_file(entry.path());
         }
     }
@@ -171,12 +174,12 @@ impl Shelf {
         self.0.dir.as_ref().map(|dir| dir.join(format!("{name}.crl")))
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
-        self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, CachedCrl>> {
+        self.0.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Never half, whenever the process ends.
+/// Writes `file` atomically, so that a process crash leaves no partial file.
 fn write(file: &Path, octets: &[u8]) -> std::io::Result<()> {
     if let Some(folder) = file.parent() {
         std::fs::create_dir_all(folder)?;
@@ -191,54 +194,60 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::crl::tests::{Authority, TODAY, certificates, gateway};
+    use crate::crl::tests::{Ca, VALID_PERIOD, certificates, gateway};
 
     const URL: &str = "http://pki.example.org/corp.crl";
 
     #[test]
-    fn the_newest_list_of_the_right_authority_is_kept() {
-        let (root, other) = (Authority::root("corp"), Authority::root("other"));
-        let shelf = Shelf::default();
-        let take = |octets: &[u8]| shelf.take(URL, octets, &certificates(&root));
-        let (from, until) = TODAY;
-        let list = root.revoke(&[7], TODAY);
-        assert_eq!(take(&other.revoke(&[], TODAY)), Err(Refused::Bad(BadList::Stranger)));
-        assert_eq!(take(&list), Ok(Taken::New));
-        assert_eq!(take(&list), Ok(Taken::Same));
-        assert_eq!(take(&root.revoke(&[], (from - 1, until))), Err(Refused::Older));
-        assert_eq!(take(b"<html>"), Err(Refused::Bad(BadList::Malformed)));
-        assert_eq!(shelf.get(URL).map(|held| held.list.len()), Some(1), "nothing of that has touched it");
-        assert_eq!(take(&root.revoke(&[7, 8], (from + 1, until))), Ok(Taken::New));
+    fn newest_crl_of_the_right_ca_is_kept() {
+        let (root, other) = (Ca::root("corp"), Ca::root("other"));
+        let cache = CrlCache::default();
+        let store = |octets: &[u8]| cache.store(URL, octets, &certificates(&root));
+        let (from, until) = VALID_PERIOD;
+        let list = root.revoke(&[7], VALID_PERIOD);
+        assert_eq!(store(&other.revoke(&[], VALID_PERIOD)), Err(CrlRejection::Bad(CrlError::UnknownIssuer)));
+        assert_eq!(store(&list), Ok(StoreOutcome::New));
+        assert_eq!(store(&list), Ok(StoreOutcome::Same));
+        assert_eq!(store(&root.revoke(&[], (from - 1, until))), Err(CrlRejection::Older));
+        assert_eq!(store(b"<html>"), Err(CrlRejection::Bad(CrlError::Malformed)));
+        assert_eq!(
+            cache.get(URL).map(|cached| cached.list.len()),
+            Some(1),
+            "rejected input leaves the cache unchanged"
+        );
+        assert_eq!(store(&root.revoke(&[7, 8], (from + 1, until))), Ok(StoreOutcome::New));
 
         let now = Instant::now();
-        shelf.confirm(URL, now);
-        shelf.confirm(URL, now - Duration::from_secs(1));
-        assert_eq!(shelf.get(URL).and_then(|held| held.seen), Some(now));
-        shelf.doubt();
-        assert_eq!(shelf.get(URL).and_then(|held| held.seen), None);
+        cache.confirm(URL, now);
+        cache.confirm(URL, now - Duration::from_secs(1));
+        assert_eq!(cache.get(URL).and_then(|cached| cached.confirmed_at), Some(now));
+        cache.mark_unconfirmed();
+        assert_eq!(cache.get(URL).and_then(|cached| cached.confirmed_at), None);
     }
 
-    /// Before anybody could be let in: there is no moment without the list.
+    /// The CRL must be in force before any client can be admitted.
     #[test]
-    fn the_next_process_has_the_lists_as_soon_as_it_has_a_configuration() {
+    fn cached_crls_are_in_force_immediately_after_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let root = Authority::root("corp");
-        Shelf::open(dir.path()).take(URL, &root.revoke(&[7], TODAY), &certificates(&root)).unwrap();
+        let root = Ca::root("corp");
+        CrlCache::open(dir.path())
+            .store(URL, &root.revoke(&[7], VALID_PERIOD), &certificates(&root))
+            .unwrap();
 
         let in_force = |gateway: &Gateway| {
-            Shelf::open(dir.path()).fill(gateway);
+            CrlCache::open(dir.path()).fill(gateway);
             gateway.revocations.lists_of(IssuerId::of(&gateway.crl_sources[0].certificates[0])).len()
         };
         assert_eq!(in_force(&gateway(&root, &[URL])), 1);
         assert_eq!(in_force(&gateway(&root, &["http://pki.example.org/other.crl"])), 0);
-        assert_eq!(in_force(&gateway(&Authority::root("corp"), &[URL])), 0, "another key of that name");
+        assert_eq!(in_force(&gateway(&Ca::root("corp"), &[URL])), 0, "same CA name, different key");
 
-        let shelf = Shelf::open(dir.path());
-        shelf.retain(&BTreeSet::from([URL]));
+        let cache = CrlCache::open(dir.path());
+        cache.retain(&BTreeSet::from([URL]));
         assert_eq!(in_force(&gateway(&root, &[URL])), 1);
-        shelf.retain(&BTreeSet::new());
+        cache.retain(&BTreeSet::new());
         assert_eq!(in_force(&gateway(&root, &[URL])), 0);
-        Shelf::remove(dir.path());
+        CrlCache::remove(dir.path());
         assert!(!dir.path().join(FOLDER).exists());
     }
 }

@@ -1,11 +1,11 @@
-//! A mistake in a file, with its place and what to do about it; and the drawing of it.
+//! Configuration errors and warnings, with their location and a hint, and their rendering.
 //!
 //! ```text
 //! error[value]: 10.20.0.0/33 is not a network
 //!    ╭─[gateway.toml:23:14]
 //! 23 │ remote_ts = ["10.20.0.0/33"]
 //!    ·              ───────┬──────
-//!    ·                     ╰── the part after / may be 0 to 32
+//!    ·                     ╰── the prefix length must be 0 to 32
 //!    ╰────
 //!   help: …
 //! ```
@@ -26,33 +26,33 @@ pub enum Level {
     Warning,
 }
 
-/// What kind of mistake it is. Stable: scripts may match the name.
+/// The kind of a diagnostic. Stable: scripts may match the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {
-    /// Not the file's grammar.
+    /// Invalid syntax.
     Syntax,
-    /// A key that does not exist here.
+    /// A key that is not valid at this position.
     UnknownKey,
-    /// A key that must be there is not.
+    /// A required key is missing.
     Missing,
-    /// A value of the wrong type, or out of its range.
+    /// A value of the wrong type, or out of range.
     Value,
-    /// A name that nothing in the file has.
+    /// A reference to a name that is not defined.
     Reference,
-    /// Two things that exclude each other.
+    /// Mutually exclusive settings.
     Conflict,
-    /// A valid option that this version does not have yet.
+    /// A valid option that this version does not implement.
     NotBuilt,
-    /// A file that is named cannot be read.
+    /// A referenced file cannot be read.
     File,
-    /// A certificate that is out of date, or soon will be.
+    /// A certificate or CRL that has expired, or expires soon.
     Expired,
-    /// A secret that others may learn or guess.
+    /// A secret that may be exposed or guessed.
     Secret,
-    /// Cryptography that is there for old clients only.
+    /// Cryptography that is supported only for legacy clients.
     Weak,
-    /// Allowed, but seldom what is wanted.
+    /// Allowed, but probably unintended.
     Advice,
     /// Well-formed, but beyond what a node can route or an IKE message can carry.
     Unenforceable,
@@ -84,9 +84,9 @@ pub struct Diagnostic {
     pub code: Code,
     /// One line, lower case.
     pub text: String,
-    /// Octets of the file.
+    /// Byte range in the file.
     pub span: Range<usize>,
-    /// Stands at the place itself.
+    /// Text shown directly at the span.
     pub label: Option<String>,
     pub help: Option<String>,
 }
@@ -115,15 +115,15 @@ impl Diagnostic {
     }
 }
 
-/// All that was found in one file, with its text for the drawing.
+/// All diagnostics of one file, with its text for rendering.
 #[derive(Clone)]
 pub struct Report {
-    /// As the user named it.
+    /// The file name as given by the user.
     pub name: String,
     pub text: String,
-    /// In the order of the file.
+    /// Sorted by position.
     pub diagnostics: Vec<Diagnostic>,
-    /// Where each file begins that the first one includes, and its name: their texts stand behind it.
+    /// The start offset in `text` and the name of each included file. Included texts follow the main file.
     included: Vec<(usize, String)>,
 }
 
@@ -132,7 +132,7 @@ impl Report {
         Report::joined(vec![(0, name.into())], text.into(), diagnostics)
     }
 
-    /// About several files behind each other. `files`: where each begins in `text`, and its name.
+    /// Creates a report for concatenated files. `files` holds the start offset in `text` and the name of each.
     pub fn joined(mut files: Vec<(usize, String)>, text: String, mut diagnostics: Vec<Diagnostic>) -> Report {
         diagnostics.sort_by_key(|diagnostic| (diagnostic.span.start, diagnostic.level));
         let included = files.split_off(files.len().min(1));
@@ -159,39 +159,39 @@ impl Report {
             n => format!("{n} {noun}s"),
         };
         match (self.errors(), self.warnings()) {
-            (0, 0) => "no mistakes".to_owned(),
+            (0, 0) => "no problems".to_owned(),
             (errors, 0) => count(errors, "error"),
             (0, warnings) => count(warnings, "warning"),
             (errors, warnings) => format!("{}, {}", count(errors, "error"), count(warnings, "warning")),
         }
     }
 
-    /// Line and column in its file, both from 1; the column counts characters.
+    /// Returns the 1-based line and column within the diagnostic's file. Columns count characters.
     pub fn position(&self, diagnostic: &Diagnostic) -> (usize, usize) {
-        self.place(diagnostic.span.start).1
+        self.locate(diagnostic.span.start).1
     }
 
-    /// The file of a diagnostic.
+    /// Returns the name of the diagnostic's file.
     pub fn file(&self, diagnostic: &Diagnostic) -> &str {
-        self.place(diagnostic.span.start).0
+        self.locate(diagnostic.span.start).0
     }
 
-    fn place(&self, offset: usize) -> (&str, (usize, usize)) {
+    fn locate(&self, offset: usize) -> (&str, (usize, usize)) {
         let file = self.included.iter().rev().find(|(start, _)| *start <= offset);
         let (start, name) = file.map_or((0, &self.name), |(start, name)| (*start, name));
         (name, position(self.text.get(start..).unwrap_or_default(), offset - start))
     }
 
-    /// The drawing of all of them.
+    /// Renders all diagnostics with source excerpts.
     pub fn render(&self, colour: bool) -> String {
-        let mut drawing = String::new();
+        let mut output = String::new();
         for diagnostic in &self.diagnostics {
-            self.draw(diagnostic, colour, &mut drawing);
+            self.render_one(diagnostic, colour, &mut output);
         }
-        drawing
+        output
     }
 
-    fn draw(&self, diagnostic: &Diagnostic, colour: bool, out: &mut String) {
+    fn render_one(&self, diagnostic: &Diagnostic, colour: bool, out: &mut String) {
         let (word, severity) = match diagnostic.level {
             Level::Error => ("error", miette::Severity::Error),
             Level::Warning => ("warning", miette::Severity::Warning),
@@ -201,14 +201,18 @@ impl Report {
             characters: ThemeCharacters { error: mark.clone(), warning: mark, ..ThemeCharacters::unicode() },
             styles: if colour { ThemeStyles::ansi() } else { ThemeStyles::none() },
         };
-        let drawn =
-            Drawn { diagnostic, severity, source: Lines(self), span: drawable(&self.text, &diagnostic.span) };
+        let drawn = MietteDiagnostic {
+            diagnostic,
+            severity,
+            source: Lines(self),
+            span: clamp_span(&self.text, &diagnostic.span),
+        };
         let handler =
             GraphicalReportHandler::new_themed(theme).with_links(false).with_context_lines(1).with_width(100);
         let mut text = String::new();
         match handler.render_report(&mut text, &drawn) {
             Ok(()) => out.push_str(text.trim_start()),
-            // The drawing failed, so the facts must do.
+            // Rendering failed: fall back to a single line.
             Err(fmt::Error) => {
                 let (line, column) = self.position(diagnostic);
                 let file = self.file(diagnostic);
@@ -219,27 +223,27 @@ impl Report {
 }
 
 impl fmt::Debug for Report {
-    /// Without the text: it may hold a secret.
+    /// Omits the text, which may contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Report").field("name", &self.name).field("diagnostics", &self.diagnostics).finish()
     }
 }
 
-/// Line and column of an offset, both from 1.
+/// Returns the 1-based line and column of an offset.
 pub fn position(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset.min(text.len())).unwrap_or(text);
     let line_start = before.rfind('\n').map_or(0, |at| at + 1);
     (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
 }
 
-/// Where to draw: on one line, not past the end of the text, at least one character wide where there is one.
-fn drawable(text: &str, span: &Range<usize>) -> Range<usize> {
+/// Clamps a span to its first line and to the end of the text.
+fn clamp_span(text: &str, span: &Range<usize>) -> Range<usize> {
     let start = span.start.min(text.len());
     let line_end = text[start..].find('\n').map_or(text.len(), |at| start + at);
     start..span.end.clamp(start, line_end.max(start))
 }
 
-/// The lines of a span, whole, and none around them: many mistakes at once want short drawings.
+/// Source excerpts of whole lines without context lines, to keep reports with many diagnostics short.
 #[derive(Debug)]
 struct Lines<'a>(&'a Report);
 
@@ -255,8 +259,8 @@ impl SourceCode for Lines<'_> {
         let (Some(before), Some(behind)) = (text.get(..span.offset()), text.get(end..)) else {
             return Err(MietteError::OutOfBounds);
         };
-        let (file, (line, column)) = self.0.place(span.offset());
-        // Without context the place itself is asked for, to be named above the drawing.
+        let (file, (line, column)) = self.0.locate(span.offset());
+        // A request without context lines asks for the location, which is shown above the excerpt.
         let (start, end, column) = match lines_before {
             0 => (span.offset(), end, column - 1),
             _ => {
@@ -271,22 +275,22 @@ impl SourceCode for Lines<'_> {
 }
 
 #[derive(Debug)]
-struct Drawn<'a> {
+struct MietteDiagnostic<'a> {
     diagnostic: &'a Diagnostic,
     severity: miette::Severity,
     source: Lines<'a>,
     span: Range<usize>,
 }
 
-impl fmt::Display for Drawn<'_> {
+impl fmt::Display for MietteDiagnostic<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.diagnostic.text)
     }
 }
 
-impl std::error::Error for Drawn<'_> {}
+impl std::error::Error for MietteDiagnostic<'_> {}
 
-impl miette::Diagnostic for Drawn<'_> {
+impl miette::Diagnostic for MietteDiagnostic<'_> {
     fn severity(&self) -> Option<miette::Severity> {
         Some(self.severity)
     }
@@ -310,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_and_columns_count_from_one_in_characters() {
+    fn position_is_one_based_and_counts_characters() {
         for (text, offset, place) in [
             ("", 0, (1, 1)),
             ("a = 1\nb = 2\n", 6, (2, 1)),
@@ -323,11 +327,11 @@ mod tests {
     }
 
     #[test]
-    fn the_drawing_shows_the_place() {
+    fn render_shows_location_label_and_help() {
         let text = "local_ts  = [\"10.10.0.0/16\"]\nremote_ts = [\"10.20.0.0/33\"]\n";
         let at = text.find("\"10.20").unwrap();
         let diagnostic = Diagnostic::error(Code::Value, at..at + 14, "10.20.0.0/33 is not a network")
-            .label("the part after / may be 0 to 32")
+            .label("the prefix length must be 0 to 32")
             .help("write 10.20.0.0/16");
         let report = Report::new("gateway.toml", text, vec![diagnostic]);
         assert_eq!(
@@ -336,14 +340,14 @@ mod tests {
              ╭─[gateway.toml:2:14]\n \
              2 │ remote_ts = [\"10.20.0.0/33\"]\n   \
              ·              ───────┬──────\n   \
-             ·                     ╰── the part after / may be 0 to 32\n   \
+             ·                     ╰── the prefix length must be 0 to 32\n   \
              ╰────\n  help: write 10.20.0.0/16\n"
         );
         assert_eq!(report.summary(), "1 error");
     }
 
     #[test]
-    fn places_outside_of_the_text_are_drawn_too() {
+    fn render_accepts_out_of_bounds_spans() {
         for (text, span) in [("", 0..0), ("a", 1..1), ("a\n", 0..50), ("a\nb", 7..9), ("[x]\ny = 1\n", 0..9)]
         {
             let report = Report::new("f", text, vec![Diagnostic::error(Code::Syntax, span, "broken")]);

@@ -1,14 +1,16 @@
-//! `gateway.toml`, the cluster's configuration: from its text and the files it names to an `ipsec::policy::Gateway`.
+//! Compiles `gateway.toml`, the cluster-wide configuration, and the files it references into an
+//! `ipsec::policy::Gateway`.
 //!
 //! The same function runs in `pontoon check`, in the daemon before a configuration is proposed, and on every node when
-//! it is applied: pure, so all nodes come to the same policy. What a later version will understand is refused by name.
+//! it is applied. It is pure, so all nodes derive the same policy. Options that are not implemented yet are rejected by
+//! name.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crypto::certificate::{Authorities, Credential};
+use crypto::certificate::{Credential, TrustStore};
 use ipsec::limits::{DNS_SERVERS_MAX, SELECTORS_PER_SIDE};
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
@@ -18,10 +20,10 @@ use ipsec::policy::{
 use toml::de::DeValue;
 
 use super::diagnostic::{Code, Diagnostic};
-use super::reader::{At, Notes, Reader};
+use super::reader::{Located, Notes, Reader};
 use super::source::GatewaySource;
 use super::{networks, suites};
-use crate::error::Fault;
+use crate::error::UserError;
 use certificates::Trust;
 use secrets::Secrets;
 
@@ -32,19 +34,19 @@ mod ppk;
 mod radius;
 mod secrets;
 
-/// The version of the file's format.
+/// The file format version.
 const VERSION: &str = "1";
 const DPD_MS: u64 = 30_000;
 const IKE_REKEY_MS: u64 = 4 * 3_600_000;
 const CHILD_REKEY_MS: u64 = 3_600_000;
 const CHILD_REKEY_OCTETS: u64 = 500 << 30;
-/// Shorter lifetimes than this would make a node do little else.
+/// Shorter lifetimes would keep a node busy with rekeying.
 const REKEY_MS_MIN: u64 = 60_000;
 const REKEY_OCTETS_MIN: u64 = 1 << 20;
 const DPD_MS_MIN: u64 = 1_000;
 const IDENTITY_OCTETS_MAX: usize = 255;
 
-/// The policy of a source; the errors when it has any.
+/// Compiles a source into a policy. Returns the diagnostics if any of them is an error.
 pub fn compile(source: &GatewaySource, revision: u64) -> Result<Gateway, Vec<Diagnostic>> {
     let (gateway, diagnostics) = examine(source, revision);
     match gateway {
@@ -53,8 +55,8 @@ pub fn compile(source: &GatewaySource, revision: u64) -> Result<Gateway, Vec<Dia
     }
 }
 
-/// The policy of a committed revision, with the texts of its [`Code::Unenforceable`] errors, which an earlier release may
-/// have accepted. Fails on any other error.
+/// Compiles a committed revision. Also returns the messages of its [`Code::Unenforceable`] errors, which an earlier
+/// release may have accepted. Fails on any other error.
 pub fn compile_committed(
     source: &GatewaySource,
     revision: u64,
@@ -67,29 +69,29 @@ pub fn compile_committed(
     Ok((gateway, errors.into_iter().map(|error| error.text).collect()))
 }
 
-/// The error with which a daemon refuses a source that has these diagnostics.
-pub fn refusal(diagnostics: &[Diagnostic]) -> Fault {
+/// Builds the error with which the daemon rejects a source that has these diagnostics.
+pub fn rejection_error(diagnostics: &[Diagnostic]) -> UserError {
     let errors: Vec<&str> =
         diagnostics.iter().filter(|it| it.is_error()).map(|it| it.text.as_str()).collect();
-    Fault::usage("the configuration has mistakes; nothing was changed")
+    UserError::usage("the configuration has errors; nothing was changed")
         .why(errors.join("\n"))
-        .attempt("pontoon check FILE")
+        .hint("pontoon check FILE")
 }
 
-/// The policy of a source when it has no error, and everything there is to say about it.
+/// Returns the policy, unless the source has errors, and all diagnostics.
 pub fn examine(source: &GatewaySource, revision: u64) -> (Option<Gateway>, Vec<Diagnostic>) {
     examine_at(source, revision, None)
 }
 
-/// The same on a certain day, in seconds since 1970: then certificates must be in date, too.
+/// Like `examine`, but also checks certificate validity at `now_s`, in seconds since 1970.
 pub fn examine_at(
     source: &GatewaySource,
     revision: u64,
     now_s: Option<i64>,
 ) -> (Option<Gateway>, Vec<Diagnostic>) {
     let (gateway, diagnostics) = read(source, revision, now_s);
-    let sound = !diagnostics.iter().any(Diagnostic::is_error);
-    (sound.then_some(gateway), diagnostics)
+    let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
+    (is_valid.then_some(gateway), diagnostics)
 }
 
 fn read(source: &GatewaySource, revision: u64, now_s: Option<i64>) -> (Gateway, Vec<Diagnostic>) {
@@ -124,8 +126,8 @@ impl<'a> Compiler<'a> {
             })
             .collect();
         file.finish();
-        self.secrets_fit(&connections, &secrets, &users);
-        self.ppks_fit(&connections, &ppks);
+        self.check_secrets(&connections, &secrets, &users);
+        self.check_ppks(&connections, &ppks);
         self.enforceable(&connections, &pools);
         Gateway {
             revision: 0,
@@ -137,7 +139,7 @@ impl<'a> Compiler<'a> {
             radius,
             crl_sources: trust.crl_sources,
             revocations: trust.revocations,
-            // Of the machine's own file.
+            // Filled in from `node.toml`.
             addresses: Vec::new(),
         }
     }
@@ -147,13 +149,12 @@ impl<'a> Compiler<'a> {
             None => file.missing("version", "version = 1"),
             Some((_, DeValue::Integer(number))) if number.as_str() == VERSION && number.radix() == 10 => {}
             Some((span, _)) => self.notes.add(
-                Diagnostic::error(Code::Value, span, "this is no version of the format that is known here")
-                    .help("write  version = 1"),
+                Diagnostic::error(Code::Value, span, "unsupported format version").help("write  version = 1"),
             ),
         }
     }
 
-    /// A pool with a mistake is here too, so that who names it is not told off as well.
+    /// Includes invalid pools, so that references to them do not cause further errors.
     fn pools(&self, file: &mut Reader<'a, '_>) -> Vec<Pool> {
         let mut pools: Vec<Pool> = Vec::new();
         for (name, mut table) in file.named_tables("pools") {
@@ -164,16 +165,16 @@ impl<'a> Compiler<'a> {
             let dns = table.list("dns", networks::address).unwrap_or_default();
             self.at_most(&dns, DNS_SERVERS_MAX, "dns", "list fewer name servers");
             let domains = self.domains(&mut table, !dns.is_empty());
-            for (at, later) in addresses.iter().enumerate() {
-                self.routable(&Selector::network(later.value), &later.span);
+            for (at, unsupported) in addresses.iter().enumerate() {
+                self.routable(&Selector::network(unsupported.value), &unsupported.span);
                 let elsewhere =
                     pools.iter().flat_map(|pool| pool.addresses.iter().map(|net| (pool.name.as_str(), net)));
                 let here = addresses[..at].iter().map(|net| (name.as_str(), &net.value));
                 if let Some((other, _)) =
-                    elsewhere.chain(here).find(|(_, net)| networks::overlap(net, &later.value))
+                    elsewhere.chain(here).find(|(_, net)| networks::overlap(net, &unsupported.value))
                 {
-                    let text = format!("{} is in the pool {other:?} already", later.value);
-                    self.notes.error(Code::Conflict, later.span.clone(), text);
+                    let text = format!("{} overlaps pool {other:?}", unsupported.value);
+                    self.notes.error(Code::Conflict, unsupported.span.clone(), text);
                 }
             }
             table.finish();
@@ -198,10 +199,11 @@ impl<'a> Compiler<'a> {
         let pool = table.string("pool").filter(|pool| {
             let known = pools.contains(pool.value.as_str());
             if !known {
-                let text = format!("there is no [pools.{}]", pool.value);
+                let text = format!("[pools.{}] is not defined", pool.value);
                 let near = super::reader::nearest(&pool.value, pools.iter().copied());
-                let help = near
-                    .map_or("add it, or leave pool out".to_owned(), |near| format!("did you mean {near:?}?"));
+                let help = near.map_or("define the pool, or remove the pool key".to_owned(), |near| {
+                    format!("did you mean {near:?}?")
+                });
                 self.notes.add(Diagnostic::error(Code::Reference, pool.span.clone(), text).help(help));
             }
             known
@@ -212,7 +214,7 @@ impl<'a> Compiler<'a> {
         let dpd = table.duration_ms("dpd");
         self.at_least(&dpd, DPD_MS_MIN, "dpd", "1s");
         if let Some(zero) = dpd.as_ref().filter(|dpd| dpd.value == 0) {
-            let text = format!("connection {name:?} has no dpd: a dead peer is noticed only at rekey");
+            let text = format!("connection {name:?} disables dpd: a dead peer is detected only at rekey");
             self.notes
                 .add(Diagnostic::warning(Code::Advice, zero.span.clone(), text).help("write  dpd = \"30s\""));
         }
@@ -237,8 +239,11 @@ impl<'a> Compiler<'a> {
             && users.is_eap()
         {
             let text = match users {
-                Auth::Tls(_) => "EAP-TLS takes a certificate on both sides",
-                _ => "who asks for passwords must show a certificate first: anybody with the key could ask",
+                Auth::Tls(_) => "EAP-TLS requires a certificate on both sides",
+                _ => {
+                    "passwords require a gateway certificate: any holder of the pre-shared key could \
+                     pose as the gateway"
+                }
             };
             self.notes.add(Diagnostic::error(Code::Conflict, table.key_span("local"), text).help(
                 "local = { id = \"gw.example.org\", auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\" }",
@@ -264,17 +269,17 @@ impl<'a> Compiler<'a> {
             children,
         };
         if let Some(start) = start.filter(|start| start.value != Start::None)
-            && let Err(why) = connection.callee()
+            && let Err(why) = connection.initiation_target()
         {
-            let text = format!("connection {:?} cannot be begun from here: {why}", connection.name);
+            let text = format!("connection {:?} cannot be initiated: {why}", connection.name);
             self.notes.add(Diagnostic::error(Code::Conflict, start.span, text).help(
-                "remote = { address = \"198.51.100.40\", id = \"branch1\", auth = \"psk\" }, or leave start out",
+                "remote = { address = \"198.51.100.40\", id = \"branch1\", auth = \"psk\" }, or remove start",
             ));
         }
         Some(connection)
     }
 
-    /// Who we say that we are, and how we prove it.
+    /// Reads the gateway's identity and authentication method.
     fn local(&self, table: &mut Reader<'a, '_>) -> Option<Local> {
         if !table.has("local") {
             table.missing("local", "local = { id = \"gw.example.org\", auth = \"psk\" }");
@@ -282,26 +287,27 @@ impl<'a> Compiler<'a> {
         let mut side = table.table("local")?;
         let id = side.string("id").and_then(|id| side.parsed(id, id_pattern));
         if !side.has("id") {
-            side.missing("id", "id = \"gw.example.org\"   (who we say that we are)");
+            side.missing("id", "id = \"gw.example.org\"   (the gateway's identity)");
         } else if let Some(pattern) = id.as_ref().filter(|id| id.value.0.contains('*')) {
-            let text = format!("{:?} is a pattern; our own identity must be exact", pattern.value.0);
+            let text = format!("{:?} is a pattern; the local identity must be exact", pattern.value.0);
             self.notes.error(Code::Value, pattern.span.clone(), text);
         }
         let id = id.map(|id| id.value.0);
         let only: [(_, &[_]); 2] = [("cert", &[CERT]), ("key", &[CERT])];
-        let proven = match self.method(&mut side, &METHODS[..2], &[], &only) {
-            None | Some(Method::Eap | Method::Radius | Method::Tls) => None,
-            Some(Method::Psk) => id.map(|id| (Identity::parse(&id), Auth::Psk)),
-            Some(Method::Certificate) => {
+        let local = match self.method(&mut side, &METHODS[..2], &[], &only) {
+            None | Some(AuthMethod::Eap | AuthMethod::Radius | AuthMethod::Tls) => None,
+            Some(AuthMethod::Psk) => id.map(|id| (Identity::parse(&id), Auth::Psk)),
+            Some(AuthMethod::Certificate) => {
                 let credential = self.credential(&mut side, id.as_deref());
                 credential.map(|(credential, id)| (id, Auth::Certificate(credential)))
             }
         };
         side.finish();
-        proven
+        local
     }
 
-    /// Where EAP may be the only proof of the gateway: with a method that proves it, and by the certificate that it has anyway.
+    /// Reads `eap_only`: the gateway authenticates through EAP alone. This requires EAP-TLS, which uses the gateway's
+    /// certificate.
     //= TL-5
     fn eap_only(
         &self,
@@ -314,14 +320,15 @@ impl<'a> Compiler<'a> {
             (Some((id, Auth::Certificate(own))), Some((.., Auth::Tls(_)))) => Some((id, Auth::Tls(own))),
             (local, Some((.., Auth::Tls(_))) | None) => local,
             (local, Some(_)) => {
-                let text = "eap_only goes with auth = \"eap-tls\": other methods would not prove the gateway";
+                let text =
+                    "eap_only requires auth = \"eap-tls\": other methods do not authenticate the gateway";
                 self.notes.error(Code::Conflict, flag.span, text);
                 local
             }
         }
     }
 
-    /// Who may come from where, and how it proves who it is.
+    /// Reads the peer's address, identity and authentication method.
     fn remote(
         &self,
         table: &mut Reader<'a, '_>,
@@ -337,34 +344,35 @@ impl<'a> Compiler<'a> {
             [("authority", &[CERT, TLS]), ("revocation", &[CERT, TLS]), ("radius", &[RADIUS])];
         let auth = match self.method(&mut side, &METHODS, &["eap-peap", "eap-ttls"], &only) {
             None => None,
-            Some(Method::Psk) => Some(Auth::Psk),
-            Some(Method::Eap) => Some(Auth::Eap),
-            Some(Method::Radius) => self.asked(&mut side, radius).map(Auth::Radius),
-            Some(Method::Certificate) => self.trusted(&mut side, trust).map(Auth::Certificate),
-            Some(Method::Tls) => self.trusted(&mut side, trust).map(Auth::Tls),
+            Some(AuthMethod::Psk) => Some(Auth::Psk),
+            Some(AuthMethod::Eap) => Some(Auth::Eap),
+            Some(AuthMethod::Radius) => self.select_radius(&mut side, radius).map(Auth::Radius),
+            Some(AuthMethod::Certificate) => self.trusted_cas(&mut side, trust).map(Auth::Certificate),
+            Some(AuthMethod::Tls) => self.trusted_cas(&mut side, trust).map(Auth::Tls),
         };
         side.finish();
         let id = id.map_or_else(|| IdPattern("*".to_owned()), |id| id.value);
         Some((address.map(|address| address.value), id, auth?))
     }
 
-    /// How a side proves who it is. `only`: keys that go with some methods alone; with others they would be ignored.
+    /// Reads a side's authentication method. `only` lists keys that apply to specific methods; with any other method
+    /// they are rejected rather than ignored.
     fn method(
         &self,
         side: &mut Reader<'a, '_>,
-        words: &[(&str, Method)],
-        later: &[&str],
-        only: &[(&'static str, &[(&str, Method)])],
-    ) -> Option<Method> {
+        words: &[(&str, AuthMethod)],
+        unsupported: &[&str],
+        only: &[(&'static str, &[(&str, AuthMethod)])],
+    ) -> Option<AuthMethod> {
         if !side.has("auth") {
             side.missing("auth", "auth = \"psk\"");
         }
-        let method = side.word("auth", words, later).map(|word| word.value);
+        let method = side.word("auth", words, unsupported).map(|word| word.value);
         for &(key, its) in only {
             let fits = |method| its.iter().any(|(_, known)| *known == method);
             if side.value(key).is_some() && method.is_some_and(|method| !fits(method)) {
                 let words: Vec<String> = its.iter().map(|(word, _)| format!("{word:?}")).collect();
-                let text = format!("{key} goes with auth = {}", words.join(" or "));
+                let text = format!("{key} requires auth = {}", words.join(" or "));
                 self.notes.error(Code::Conflict, side.key_span(key), text);
             }
         }
@@ -389,15 +397,19 @@ impl<'a> Compiler<'a> {
         remote_ts.iter().for_each(|at| self.routable(&at.value, &at.span));
         if !given && !has_pool {
             self.notes.add(
-                Diagnostic::error(Code::Missing, table.span.clone(), format!("{} has no remote_ts, and its connection no pool", table.path))
-                    .help("add  remote_ts = [\"10.20.0.0/16\"], or a pool: then it is the address that the client gets"),
+                Diagnostic::error(
+                    Code::Missing,
+                    table.span.clone(),
+                    format!("{} has no remote_ts, and its connection has no pool", table.path),
+                )
+                .help("add  remote_ts = [\"10.20.0.0/16\"], or a pool to use the client's assigned address"),
             );
         }
         let esp = self.proposals(&mut table, "esp", suites::esp, modern_esp, EspProposal::is_legacy);
         let (rekey_after_ms, rekey_bytes) = self.child_rekey(&mut table);
         let strict = table.word("replay", &[("bounded", false), ("strict", true)], &[]);
         table.finish();
-        let values = |list: Vec<At<Selector>>| list.into_iter().map(|at| at.value).collect();
+        let values = |list: Vec<Located<Selector>>| list.into_iter().map(|at| at.value).collect();
         Some(Child {
             name,
             local_ts: values(local_ts),
@@ -411,7 +423,7 @@ impl<'a> Compiler<'a> {
 
     fn child_rekey(&self, table: &mut Reader<'a, '_>) -> (u64, u64) {
         let (mut after, mut bytes) = (CHILD_REKEY_MS, CHILD_REKEY_OCTETS);
-        // A duration alone is the time.
+        // A bare duration sets the time limit.
         if matches!(table.value("rekey").map(|value| value.get_ref()), Some(DeValue::String(_))) {
             let time = table.duration_ms("rekey");
             self.at_least(&time, REKEY_MS_MIN, "rekey", "1m");
@@ -429,8 +441,8 @@ impl<'a> Compiler<'a> {
         (after, bytes)
     }
 
-    /// 0 means never, and is left alone.
-    fn at_least(&self, given: &Option<At<u64>>, least: u64, key: &str, least_text: &str) {
+    /// Reports a value below `least`. Zero means never and is accepted.
+    fn at_least(&self, given: &Option<Located<u64>>, least: u64, key: &str, least_text: &str) {
         if let Some(given) = given.as_ref().filter(|given| (1..least).contains(&given.value)) {
             let text = format!("{key} is too small");
             let help = format!("at least {least_text}; 0 with a unit means never");
@@ -438,32 +450,30 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// All proposals of a key, without repetitions, in the order written. Those for old clients are not passed over in
-    /// silence.
+    /// Reads the proposals of `key` in the order written, without duplicates. Warns about legacy proposals.
     //= IN-2
     fn proposals<T: PartialEq>(
         &self,
         table: &mut Reader<'a, '_>,
         key: &'static str,
-        read: fn(&str) -> Result<Vec<T>, suites::Wrong>,
+        read: fn(&str) -> Result<Vec<T>, suites::InvalidValue>,
         default: fn() -> Vec<T>,
         is_legacy: fn(&T) -> bool,
     ) -> Vec<T> {
         if table.is_empty_list(key) {
-            let text = format!("an empty {key} accepts nobody");
+            let text = format!("{key} is empty, so no proposal can match");
             self.notes.add(
                 Diagnostic::error(Code::Value, table.key_span(key), text)
-                    .help("write \"modern\", or leave it out"),
+                    .help("write \"modern\", or remove the key"),
             );
         }
         let Some(lists) = table.list(key, read) else { return default() };
         for weak in lists.iter().filter(|list| list.value.iter().any(is_legacy)) {
-            let text = "this accepts SHA-1, and for IKE a group of 1024 bits: recorded today, it may be read tomorrow";
-            self.notes.add(
-                Diagnostic::warning(Code::Weak, weak.span.clone(), text).help(
-                    "only for clients that nobody can set up; the README says how Windows learns better",
-                ),
-            );
+            let text = "this allows SHA-1 and, for IKE, a 1024-bit group: recorded traffic may be decrypted \
+                 later";
+            self.notes.add(Diagnostic::warning(Code::Weak, weak.span.clone(), text).help(
+                "use it only for clients that cannot be reconfigured; see docs/clients.md for Windows",
+            ));
         }
         let mut proposals: Vec<T> = Vec::new();
         for proposal in lists.into_iter().flat_map(|list| list.value) {
@@ -475,13 +485,13 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Who we are, and how we prove it.
+/// The gateway's identity and authentication method.
 type Local = (Identity, Auth<Arc<Credential>>);
-/// What a peer must be: its address where that is fixed, its identity, and its proof.
-type Remote = (Option<IpAddr>, IdPattern, Auth<Arc<Authorities>>);
+/// The requirements on a peer: its address if fixed, its identity, and its authentication method.
+type Remote = (Option<IpAddr>, IdPattern, Auth<Arc<TrustStore>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Method {
+enum AuthMethod {
     Psk,
     Certificate,
     Eap,
@@ -489,29 +499,30 @@ enum Method {
     Tls,
 }
 
-const CERT: (&str, Method) = ("cert", Method::Certificate);
-const RADIUS: (&str, Method) = ("eap-radius", Method::Radius);
-const TLS: (&str, Method) = ("eap-tls", Method::Tls);
+const CERT: (&str, AuthMethod) = ("cert", AuthMethod::Certificate);
+const RADIUS: (&str, AuthMethod) = ("eap-radius", AuthMethod::Radius);
+const TLS: (&str, AuthMethod) = ("eap-tls", AuthMethod::Tls);
 
-/// Those of users are for peers only.
-const METHODS: [(&str, Method); 5] = [("psk", Method::Psk), CERT, ("eap-mschapv2", Method::Eap), RADIUS, TLS];
+/// The EAP methods are valid only for the remote side.
+const METHODS: [(&str, AuthMethod); 5] =
+    [("psk", AuthMethod::Psk), CERT, ("eap-mschapv2", AuthMethod::Eap), RADIUS, TLS];
 
-fn id_pattern(text: &str) -> Result<IdPattern, suites::Wrong> {
+fn id_pattern(text: &str) -> Result<IdPattern, suites::InvalidValue> {
     let fits = !text.is_empty() && text.len() <= IDENTITY_OCTETS_MAX && !text.chars().any(char::is_control);
     if fits {
         Ok(IdPattern(text.to_owned()))
     } else {
         Err((
-            format!("{text:?} is no identity"),
+            format!("{text:?} is not a valid identity"),
             "a name, user@host, an address, or \"*\" for any".to_owned(),
         ))
     }
 }
 
-fn pool_network(text: &str) -> Result<Network, suites::Wrong> {
+fn pool_network(text: &str) -> Result<Network, suites::InvalidValue> {
     if text.contains('-') {
         return Err((
-            format!("a pool as a range ({text}) is not built yet"),
+            format!("address ranges in pools ({text}) are not supported yet"),
             "write it as a prefix: 10.99.0.0/16".to_owned(),
         ));
     }

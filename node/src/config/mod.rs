@@ -1,13 +1,13 @@
-//! The two configurations, read with every mistake at once.
+//! Parsing and validation of the node and gateway configurations. All errors are reported in one pass.
 //!
 //! ```text
-//!   node.toml ────────────────────────> NodeConfig       this machine's
-//!   gateway.toml + the files it names ─> GatewaySource ── replicated ──> compile ──> ipsec::policy::Gateway
-//!   swanctl.conf + the folders beside it ────^
+//!   node.toml ─────────────────────────> NodeConfig       local to this node
+//!   gateway.toml + referenced files ───> GatewaySource ── replicated ──> compile ──> ipsec::policy::Gateway
+//!   swanctl.conf + its directories ──────────^
 //! ```
 //!
-//! A `Diagnostic` has a place, a text and a help; a mistake never hides another one, and nothing is changed by a file
-//! that has one.
+//! A `Diagnostic` has a location, a message and a hint. One error never hides another, and a file with an error changes
+//! nothing.
 
 pub mod active;
 pub mod crl_cache;
@@ -25,7 +25,7 @@ pub mod url;
 pub use diagnostic::{Diagnostic, Report};
 #[cfg(test)]
 pub(crate) use gateway_toml::tests::certificates::authority;
-pub use gateway_toml::{compile, compile_committed, examine, refusal};
+pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
 pub use node_toml::{Link, LinkAddress, NodeConfig, Steering, Timing};
 pub use source::{GatewaySource, Loaded, read_bounded, read_text};
 

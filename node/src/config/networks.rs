@@ -1,4 +1,4 @@
-//! Networks, addresses and traffic selectors as people write them.
+//! Parsers for networks, addresses and traffic selectors.
 //!
 //! ```text
 //!   10.0.0.0/8    2001:db8::/32    192.0.2.7    10.0.0.1-10.0.0.9    10.0.0.0/8[tcp/80]    10.0.0.0/8[udp/500-600]
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use ipsec::policy::{Network, Selector};
 
-use super::suites::Wrong;
+use super::suites::InvalidValue;
 
 const PROTOCOLS: &[(&str, u8)] = &[
     ("icmp", 1),
@@ -21,42 +21,43 @@ const PROTOCOLS: &[(&str, u8)] = &[
     ("sctp", 132),
 ];
 
-/// `address/prefix` without bits behind the prefix; an address alone is a network of one.
-pub fn network(text: &str) -> Result<Network, Wrong> {
+/// Parses `address/prefix` with no host bits set. A bare address is a single-host network.
+pub fn network(text: &str) -> Result<Network, InvalidValue> {
     let (address, prefix) = address_and_prefix(text)?;
     let network = masked(address, prefix);
     if network.address != address {
         return Err((
-            format!("{text} has bits set behind its prefix"),
+            format!("{text} has host bits set"),
             format!("did you mean {network}?  or {address}/{}", width(address)),
         ));
     }
     Ok(network)
 }
 
-/// `address/prefix` of a device: the address itself counts, the prefix describes the link.
-pub fn link_address(text: &str) -> Result<(IpAddr, u8), Wrong> {
+/// Parses an interface address, `address/prefix`, where the prefix length is that of the link.
+pub fn link_address(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
     if !text.contains('/') {
         return Err((
             format!("{text} has no prefix"),
-            format!("say how wide the link is: {text}/{}", if text.contains(':') { 64 } else { 24 }),
+            format!("add the link's prefix length: {text}/{}", if text.contains(':') { 64 } else { 24 }),
         ));
     }
     let (address, prefix) = address_and_prefix(text)?;
     if address.is_unspecified() || address.is_multicast() {
         return Err((
-            format!("{text} is no address of a host"),
+            format!("{text} is not a host address"),
             "write an address such as 192.0.2.1/24".to_owned(),
         ));
     }
     Ok((address, prefix))
 }
 
-pub fn address(text: &str) -> Result<IpAddr, Wrong> {
-    text.parse().map_err(|_| (format!("{text:?} is no address"), "write 192.0.2.1 or 2001:db8::1".to_owned()))
+pub fn address(text: &str) -> Result<IpAddr, InvalidValue> {
+    text.parse()
+        .map_err(|_| (format!("{text:?} is not an IP address"), "write 192.0.2.1 or 2001:db8::1".to_owned()))
 }
 
-/// The fewest networks that are a range of addresses together; `None` where it is none.
+/// Returns the fewest networks that exactly cover an address range, or `None` if the range is invalid.
 pub fn cover(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
     let (width, mut at, end) = match (start, end) {
         (IpAddr::V4(start), IpAddr::V4(end)) => {
@@ -71,7 +72,7 @@ pub fn cover(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
     };
     let mut networks = Vec::new();
     while at <= end {
-        // As wide as its first address allows, and not past the end.
+        // Take the largest aligned network that does not extend past the end.
         let mut host_bits = at.trailing_zeros().min(width);
         let last = |host_bits: u32| at | 1u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
         while last(host_bits) > end {
@@ -86,8 +87,8 @@ pub fn cover(start: IpAddr, end: IpAddr) -> Option<Vec<Network>> {
     (!networks.is_empty()).then_some(networks)
 }
 
-/// A traffic selector (RFC 7296, 3.13.1).
-pub fn selector(text: &str) -> Result<Selector, Wrong> {
+/// Parses a traffic selector (RFC 7296, 3.13.1).
+pub fn selector(text: &str) -> Result<Selector, InvalidValue> {
     let (addresses, ports) = match text.split_once('[') {
         Some((addresses, rest)) => match rest.strip_suffix(']') {
             Some(ports) => (addresses, Some(ports)),
@@ -100,8 +101,8 @@ pub fn selector(text: &str) -> Result<Selector, Wrong> {
             let (start, end) = (address(start)?, address(end)?);
             if start.is_ipv4() != end.is_ipv4() || start > end {
                 return Err((
-                    format!("{addresses} is no range of addresses"),
-                    "the lower one first, both of one family".to_owned(),
+                    format!("{addresses} is not a valid address range"),
+                    "write the lower address first, and use one address family".to_owned(),
                 ));
             }
             Selector::addresses(start, end)
@@ -114,7 +115,7 @@ pub fn selector(text: &str) -> Result<Selector, Wrong> {
     Ok(selector)
 }
 
-fn address_and_prefix(text: &str) -> Result<(IpAddr, u8), Wrong> {
+fn address_and_prefix(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
     let (address_text, prefix_text) = text.split_once('/').map_or((text, None), |(a, p)| (a, Some(p)));
     let Ok(address) = address_text.parse::<IpAddr>() else {
         return Err((format!("{text} is not a network"), "write 10.20.0.0/16 or 2001:db8::/32".to_owned()));
@@ -123,11 +124,13 @@ fn address_and_prefix(text: &str) -> Result<(IpAddr, u8), Wrong> {
     match prefix_text.map(str::parse::<u8>) {
         None => Ok((address, width)),
         Some(Ok(prefix)) if prefix <= width => Ok((address, prefix)),
-        Some(_) => Err((format!("{text} is not a network"), format!("the part after / may be 0 to {width}"))),
+        Some(_) => {
+            Err((format!("{text} is not a network"), format!("the prefix length must be 0 to {width}")))
+        }
     }
 }
 
-fn protocol_and_ports(text: &str) -> Result<(u8, u16, u16), Wrong> {
+fn protocol_and_ports(text: &str) -> Result<(u8, u16, u16), InvalidValue> {
     let (protocol, ports) =
         text.split_once('/').map_or((text, None), |(protocol, ports)| (protocol, Some(ports)));
     let number = match PROTOCOLS.iter().find(|(name, _)| *name == protocol) {
@@ -135,21 +138,22 @@ fn protocol_and_ports(text: &str) -> Result<(u8, u16, u16), Wrong> {
         None if matches!(protocol, "any" | "") => 0,
         None => protocol.parse().map_err(|_| {
             (
-                format!("{protocol:?} is no protocol"),
-                "write tcp, udp, icmp, any, or a number to 255".to_owned(),
+                format!("{protocol:?} is not a known protocol"),
+                "write tcp, udp, icmp, any, or a number up to 255".to_owned(),
             )
         })?,
     };
-    let wrong = || (format!("{text:?} has no such ports"), "write [tcp/80] or [udp/500-600]".to_owned());
+    let invalid_ports =
+        || (format!("{text:?} has invalid ports"), "write [tcp/80] or [udp/500-600]".to_owned());
     let (start, end) = match ports {
         None | Some("any") => (0, u16::MAX),
         Some("opaque") => (u16::MAX, 0),
         Some(ports) => {
             let (start, end) = ports.split_once('-').unwrap_or((ports, ports));
             let (start, end): (u16, u16) =
-                (start.parse().map_err(|_| wrong())?, end.parse().map_err(|_| wrong())?);
+                (start.parse().map_err(|_| invalid_ports())?, end.parse().map_err(|_| invalid_ports())?);
             if start > end {
-                return Err(wrong());
+                return Err(invalid_ports());
             }
             (start, end)
         }
@@ -167,7 +171,7 @@ fn width(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-/// The network that an address lies in.
+/// Returns the network of that prefix length that contains `address`.
 pub fn masked(address: IpAddr, prefix: u8) -> Network {
     let address = match address {
         IpAddr::V4(ip) => {
@@ -182,7 +186,7 @@ pub fn masked(address: IpAddr, prefix: u8) -> Network {
     Network { address, prefix }
 }
 
-/// True when two networks have an address in common.
+/// Returns true if two networks have an address in common.
 pub fn overlap(a: &Network, b: &Network) -> bool {
     a.contains(b.address) || b.contains(a.address)
 }
@@ -192,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_are_read_as_they_are_shown() {
+    fn valid_selectors_are_parsed() {
         for (text, shown) in [
             ("10.10.0.0/24", "10.10.0.0/24"),
             ("192.0.2.7", "192.0.2.7/32"),
@@ -211,23 +215,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_selector() {
+    fn invalid_selectors_are_rejected() {
         for (text, complaint) in [
             ("10.20.0.0/33", "is not a network"),
             ("2001:db8::/129", "is not a network"),
-            ("10.10.0.5/24", "bits set behind"),
+            ("10.10.0.5/24", "host bits set"),
             ("10.0.0.0/", "is not a network"),
             ("10.0.0.0/8/8", "is not a network"),
             ("example.org", "is not a network"),
             ("", "is not a network"),
-            ("10.0.0.9-10.0.0.1", "no range"),
-            ("10.0.0.9-::1", "no range"),
+            ("10.0.0.9-10.0.0.1", "not a valid address range"),
+            ("10.0.0.9-::1", "not a valid address range"),
             ("10.0.0.0/8[tcp/80", "closing bracket"),
-            ("10.0.0.0/8[tcp/99999]", "no such ports"),
-            ("10.0.0.0/8[tcp/9-1]", "no such ports"),
+            ("10.0.0.0/8[tcp/99999]", "invalid ports"),
+            ("10.0.0.0/8[tcp/9-1]", "invalid ports"),
             ("10.0.0.0/8[80]", ""),
             ("10.0.0.0/8[any/80]", "ports without a protocol"),
-            ("10.0.0.0/8[carrier-pigeon]", "is no protocol"),
+            ("10.0.0.0/8[carrier-pigeon]", "is not a known protocol"),
         ] {
             match selector(text) {
                 Err((what, _)) => {

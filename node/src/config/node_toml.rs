@@ -1,6 +1,6 @@
-//! `node.toml`: what is this machine's own. CONTRACT has the example; here are the defaults and the checks.
+//! `node.toml`, the node-local configuration: defaults and validation. docs/configuration.md has an example.
 //!
-//! Paths are read relative to the file. A file with a mistake starts nothing.
+//! Paths are relative to the file. The node does not start if the file has an error.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -10,28 +10,28 @@ use raft::store::Engine;
 
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::networks::link_address;
-use super::reader::{At, Notes, Reader};
+use super::reader::{Located, Notes, Reader};
 use crate::api;
 
 const DATA_DIR: &str = "/var/lib/pontoon";
 pub const CONTROL_SOCKET: &str = "/run/pontoon/control.sock";
 const HTTP: &str = "127.0.0.1:9477";
 const TUN: &str = "pontoon0";
-/// A device name of the kernel: IFNAMSIZ with its final zero.
+/// Maximum length of a device name: IFNAMSIZ minus the terminating NUL.
 const DEVICE_NAME_MAX: usize = 15;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
     pub name: String,
-    /// Where other nodes reach this one: TCP, and UDP of the same port.
+    /// The address at which other nodes reach this one, over TCP and UDP on the same port.
     pub advertise: SocketAddr,
     pub data_dir: PathBuf,
     pub control_socket: PathBuf,
     /// `None`: no HTTP server (`http = "off"`).
     pub http: Option<SocketAddr>,
-    /// `None`: the key is made at the first start, inside `data_dir`.
+    /// `None`: the key is generated in `data_dir` at the first start.
     pub storage_key: Option<PathBuf>,
-    /// What a new log is begun in; one that is there stays in its own.
+    /// The storage engine for a new log. An existing log keeps its engine.
     pub engine: Engine,
     pub outside: Link,
     pub inside: Link,
@@ -56,15 +56,15 @@ pub struct LinkAddress {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Steering {
-    /// One node holds the service address, tells its neighbours so, and relays to the owners.
+    /// One node holds the service address, announces it to its neighbours, and relays packets to the owners.
     Announce,
-    /// All nodes answer with one Ethernet address that is a group, so all see all packets.
+    /// All nodes answer with the same multicast MAC address, so every node receives every packet.
     SharedMac,
-    /// A router spreads packets over the nodes, and any of them relays to the owner.
+    /// A router distributes packets across the nodes, which relay them to the owner.
     External,
 }
 
-/// The times of a profile: Raft's, and in milliseconds those of probes and leases.
+/// A timing profile: the Raft timeouts, and the probe and lease times in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     pub raft: raft::timing::Timing,
@@ -74,14 +74,14 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// One network segment, a few hundred microseconds apart.
+    /// For nodes on one LAN, a few hundred microseconds apart.
     pub const LAN: Timing = Timing { raft: raft::timing::LAN, probe_ms: 15, suspect_ms: 50, lease_ms: 60 };
-    /// Sites tens of milliseconds apart.
+    /// For sites tens of milliseconds apart.
     pub const WAN: Timing = Timing { raft: raft::timing::WAN, probe_ms: 60, suspect_ms: 300, lease_ms: 400 };
-    /// Machines with fewer cores than processes, where nothing runs on time.
+    /// For machines with fewer cores than processes, where scheduling delays are common.
     pub const CI: Timing = Timing { raft: raft::timing::CI, probe_ms: 20, suspect_ms: 150, lease_ms: 200 };
 
-    pub fn shown(&self) -> api::Timing {
+    pub fn to_api(&self) -> api::Timing {
         api::Timing {
             profile: self.raft.profile.to_owned(),
             heartbeat_ms: millis(self.raft.heartbeat),
@@ -97,15 +97,17 @@ fn millis(time: Duration) -> u64 {
     time.as_millis() as u64
 }
 
-/// A lease outlasts a few lost probes, and suspicion comes before its end, so that nobody waits for it in vain.
-const fn is_sound(timing: &Timing) -> bool {
+/// A lease must outlast a few lost probes, and a peer must be suspected by the time its lease expires, so that
+/// detection adds no delay.
+const fn is_consistent(timing: &Timing) -> bool {
     timing.probe_ms * 3 <= timing.suspect_ms && timing.suspect_ms <= timing.lease_ms
 }
-const _: () = assert!(is_sound(&Timing::LAN) && is_sound(&Timing::WAN) && is_sound(&Timing::CI));
+const _: () =
+    assert!(is_consistent(&Timing::LAN) && is_consistent(&Timing::WAN) && is_consistent(&Timing::CI));
 
 impl NodeConfig {
-    /// Reads the text of a file that lies in `base`. The report holds every mistake and warning; there is a
-    /// configuration only without a mistake.
+    /// Parses the text of a file in the directory `base`. The report holds all errors and warnings; the configuration
+    /// is `None` if there is an error.
     pub fn parse(name: &str, text: &str, base: &Path) -> (Option<NodeConfig>, Report) {
         let notes = Notes::default();
         let table = notes.parse(text);
@@ -169,26 +171,28 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
     })
 }
 
-fn node_name(file: &Reader<'_, '_>, name: At<String>) -> Option<String> {
+fn node_name(file: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
     let text = &name.value;
     let fits = (1..=63).contains(&text.len())
         && text.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'.' | b'_'))
         && text.bytes().next().is_some_and(|c| c.is_ascii_alphabetic());
     if !fits {
         file.notes().add(
-            Diagnostic::error(Code::Value, name.span, format!("{text:?} is no name of a node"))
-                .help("a letter, then up to 62 letters, digits, -, _ or .; commands take a name or an id, so it is no number"),
+            Diagnostic::error(Code::Value, name.span, format!("{text:?} is not a valid node name")).help(
+                "a letter, then up to 62 letters, digits, -, _ or .; a number could be mistaken for \
+                     a node id",
+            ),
         );
         return None;
     }
     Some(name.value)
 }
 
-fn advertised(file: &Reader<'_, '_>, text: At<String>) -> Option<SocketAddr> {
+fn advertised(file: &Reader<'_, '_>, text: Located<String>) -> Option<SocketAddr> {
     let address = file.parsed(text, |text| {
         text.parse::<SocketAddr>().map_err(|_| {
             (
-                format!("{text:?} is no address with a port"),
+                format!("{text:?} is not an address with a port"),
                 "write 198.18.0.11:7400 or [2001:db8::11]:7400".to_owned(),
             )
         })
@@ -201,24 +205,24 @@ fn advertised(file: &Reader<'_, '_>, text: At<String>) -> Option<SocketAddr> {
                 address.span,
                 format!("other nodes cannot reach {}", address.value),
             )
-            .help("write the address of this machine that the other nodes see, and a port"),
+            .help("write this machine's address as the other nodes reach it, and a port"),
         );
         return None;
     }
     Some(address.value)
 }
 
-fn http_address(control: &Reader<'_, '_>, text: At<String>) -> Option<SocketAddr> {
+fn http_address(control: &Reader<'_, '_>, text: Located<String>) -> Option<SocketAddr> {
     if text.value == "off" {
         return None;
     }
     let address = control.parsed(text, |text| {
         text.parse::<SocketAddr>().map_err(|_| {
-            (format!("{text:?} is no address with a port"), format!("write {HTTP:?}, or \"off\""))
+            (format!("{text:?} is not an address with a port"), format!("write {HTTP:?}, or \"off\""))
         })
     })?;
     if !address.value.ip().is_loopback() {
-        let text = format!("{} shows peers and nodes to whoever asks", address.value);
+        let text = format!("{} exposes peer and node details without authentication", address.value);
         control.notes().add(
             Diagnostic::warning(Code::Advice, address.span, text)
                 .help("keep it on 127.0.0.1, or filter the port"),
@@ -227,7 +231,7 @@ fn http_address(control: &Reader<'_, '_>, text: At<String>) -> Option<SocketAddr
     Some(address.value)
 }
 
-/// A link, and the `tun` of the inside.
+/// Reads a link table. Also returns the TUN device name, which only `[inside]` can set.
 fn link(
     file: &mut Reader<'_, '_>,
     key: &'static str,
@@ -250,13 +254,13 @@ fn link(
     let addresses = addresses.unwrap_or_default();
     for (at, later) in addresses.iter().enumerate() {
         if addresses[..at].iter().any(|earlier| earlier.value.0 == later.value.0) {
-            let text = format!("{} stands here twice", later.value.0);
+            let text = format!("{} is listed twice", later.value.0);
             table.notes().error(Code::Conflict, later.span.clone(), text);
         }
     }
-    let announced = ipsec::limits::FURTHER_ADDRESSES_MAX + 1;
+    let announced = ipsec::limits::ADDITIONAL_ADDRESSES_MAX + 1;
     if let Some(excess) = addresses.get(announced).filter(|_| outside) {
-        let text = format!("all addresses are served, but a MOBIKE client is told of only {announced}");
+        let text = format!("all addresses are served, but only {announced} are announced to MOBIKE clients");
         table.notes().add(Diagnostic::warning(Code::Advice, excess.span.clone(), text));
     }
     let words = [
@@ -282,14 +286,14 @@ fn link(
     ))
 }
 
-fn device_name(table: &Reader<'_, '_>, name: At<String>) -> Option<String> {
+fn device_name(table: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
     let text = &name.value;
     let fits = (1..=DEVICE_NAME_MAX).contains(&text.len())
         && !matches!(text.as_str(), "." | "..")
         && text.bytes().all(|c| c.is_ascii_graphic() && !matches!(c, b'/' | b':' | b'%'));
     if !fits {
         table.notes().add(
-            Diagnostic::error(Code::Value, name.span, format!("{text:?} is no name of a device"))
+            Diagnostic::error(Code::Value, name.span, format!("{text:?} is not a valid device name"))
                 .help(format!("1 to {DEVICE_NAME_MAX} characters, as `ip link` shows them")),
         );
         return None;
@@ -300,7 +304,7 @@ fn device_name(table: &Reader<'_, '_>, name: At<String>) -> Option<String> {
 fn path(table: &mut Reader<'_, '_>, key: &'static str, base: &Path) -> Option<PathBuf> {
     let text = table.string(key)?;
     if text.value.is_empty() || text.value.contains('\0') {
-        table.notes().error(Code::Value, text.span, format!("{key} is no path"));
+        table.notes().error(Code::Value, text.span, format!("{key} is not a valid path"));
         return None;
     }
     Some(base.join(text.value))
@@ -336,7 +340,7 @@ device = "eth1"
     }
 
     #[test]
-    fn a_small_file_gets_the_defaults() {
+    fn minimal_file_gets_defaults() {
         let (config, report) = parse(SMALL);
         assert_eq!(found(&report), []);
         let config = config.unwrap();
@@ -352,7 +356,7 @@ device = "eth1"
     }
 
     #[test]
-    fn the_whole_file_of_the_contract_is_read() {
+    fn all_options_are_read() {
         let text = r#"
 name      = "edge-1"
 advertise = "198.18.0.11:7400"       # TCP and UDP
@@ -396,7 +400,7 @@ profile  = "ci"
     }
 
     #[test]
-    fn every_mistake_is_told_at_once_with_its_place() {
+    fn all_errors_are_reported_with_location() {
         let text = r#"name = "1"
 advertize = "198.18.0.11:7400"
 data_dir = 7
@@ -426,19 +430,19 @@ profile = "fast"
             texts,
             [
                 "1:1 missing: the file has no advertise",
-                "1:8 value: \"1\" is no name of a node",
-                "2:1 unknown-key: no key advertize here",
-                "3:12 value: a text is needed here, this is a number",
-                "5:8 value: \"localhost\" is no address with a port",
-                "7:7 value: \"rocks\" is no value for log",
-                "9:10 value: \"a-name-that-is-too-long\" is no name of a device",
+                "1:8 value: \"1\" is not a valid node name",
+                "2:1 unknown-key: unknown key advertize at the top level",
+                "3:12 value: expected a string, found an integer",
+                "5:8 value: \"localhost\" is not an address with a port",
+                "7:7 value: \"rocks\" is not a valid value for log",
+                "9:10 value: \"a-name-that-is-too-long\" is not a valid device name",
                 "10:12 value: 192.0.2.1 has no prefix",
                 "10:25 value: 192.0.2.1/33 is not a network",
-                "10:57 conflict: 192.0.2.2 stands here twice",
-                "14:12 value: \"anounce\" is no value for steering",
-                "15:7 value: \"a/b\" is no name of a device",
-                "17:11 value: \"fast\" is no value for profile",
-                "18:2 unknown-key: no key extra here",
+                "10:57 conflict: 192.0.2.2 is listed twice",
+                "14:12 value: \"anounce\" is not a valid value for steering",
+                "15:7 value: \"a/b\" is not a valid device name",
+                "17:11 value: \"fast\" is not a valid value for profile",
+                "18:2 unknown-key: unknown key extra at the top level",
             ]
         );
         let help = |at: usize| report.diagnostics[at].help.clone().unwrap();
@@ -449,7 +453,7 @@ profile = "fast"
     }
 
     #[test]
-    fn broken_toml_is_told_with_the_rest() {
+    fn syntax_errors_are_reported_with_other_errors() {
         let (config, report) = parse(&format!("{SMALL}\ntun = \nsteering = \"extern\"\n"));
         assert_eq!(config, None);
         let codes: Vec<_> = found(&report).iter().map(|found| found.2).collect();
@@ -462,7 +466,7 @@ profile = "fast"
     }
 
     #[test]
-    fn an_address_for_everyone_is_warned_of() {
+    fn non_loopback_http_address_warns() {
         let (config, report) =
             parse(&SMALL.replace("[outside]", "[control]\nhttp = \"0.0.0.0:9477\"\n[outside]"));
         assert!(config.is_some());

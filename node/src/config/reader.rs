@@ -1,7 +1,8 @@
-//! Reads a TOML table key by key, and notes every mistake instead of stopping at the first.
+//! Reads a TOML table key by key, collecting all errors instead of stopping at the first.
 //!
-//! Each accessor also says that its key exists, so `finish` knows which keys do not, and which known one is meant.
-//! What an accessor cannot read it has reported: `None` then means "go on without it".
+//! Each accessor registers its key as known, so that `finish` can report unknown keys and suggest the nearest known
+//! one. Accessors report invalid values themselves and return `None`, after which the caller continues without the
+//! value.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,21 +14,21 @@ use toml::de::{DeString, DeTable, DeValue};
 use super::diagnostic::{Code, Diagnostic, position};
 use super::units;
 
-/// Where all readers of one file note what they find.
+/// Collects the diagnostics of all readers of one file.
 #[derive(Debug, Default)]
 pub struct Notes(RefCell<Vec<Diagnostic>>);
 
-/// A value and where it stands.
+/// A value with its location in the file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct At<T> {
+pub struct Located<T> {
     pub value: T,
     pub span: Range<usize>,
 }
 
-/// One table, its name in words for messages, and the keys that were asked for.
+/// A table, its path for messages, and the keys requested so far.
 pub struct Reader<'a, 'i> {
     table: &'a DeTable<'i>,
-    /// Where the table begins: its key.
+    /// The location of the table's key.
     pub span: Range<usize>,
     /// `[outside]`, `connections.staff`; empty for the file itself.
     pub path: String,
@@ -44,8 +45,9 @@ impl Notes {
         self.add(Diagnostic::error(code, span, text));
     }
 
-    /// All that was noted about `text`. Where a line is broken, only the first thing that was said of it counts: the
-    /// rest follows from that. And what is missing in a file that could not be read whole may stand behind the break.
+    /// Returns the diagnostics for `text`. On a line with a syntax error, only the first is kept, since the rest follow
+    /// from it. Any syntax error also suppresses missing-key and reference errors, since the item may be in the
+    /// unparsed part.
     pub fn take(self, text: &str) -> Vec<Diagnostic> {
         let line = |diagnostic: &Diagnostic| position(text, diagnostic.span.start).0;
         let mut all = self.0.into_inner();
@@ -67,7 +69,7 @@ impl Notes {
         all
     }
 
-    /// Reads the text of a file as TOML, as far as it is.
+    /// Parses `text` as TOML, reporting and recovering from syntax errors.
     pub fn parse<'i>(&self, text: &'i str) -> Spanned<DeTable<'i>> {
         let (table, errors) = DeTable::parse_recoverable(text);
         for error in &errors {
@@ -95,7 +97,7 @@ impl<'a, 'i> Reader<'a, 'i> {
         matches!(self.table.get(key).map(Spanned::get_ref), Some(DeValue::Array(items)) if items.is_empty())
     }
 
-    /// The key itself, for a mistake that is about the key and not about its value.
+    /// Returns the location of the key itself, for errors about the key rather than its value.
     pub fn key_span(&self, key: &str) -> Range<usize> {
         self.table.get_key_value(key).map_or(self.span.clone(), |(key, _)| key.span())
     }
@@ -105,16 +107,16 @@ impl<'a, 'i> Reader<'a, 'i> {
         self.table.get(key)
     }
 
-    pub fn string(&mut self, key: &'static str) -> Option<At<String>> {
+    pub fn string(&mut self, key: &'static str) -> Option<Located<String>> {
         let value = self.value(key)?;
         match value.get_ref() {
-            DeValue::String(text) => Some(At { value: text.to_string(), span: value.span() }),
-            other => self.wrong_type(value, "a text", other),
+            DeValue::String(text) => Some(Located { value: text.to_string(), span: value.span() }),
+            other => self.wrong_type(value, "a string", other),
         }
     }
 
-    /// Like `string`, and says so when it is not there.
-    pub fn required(&mut self, key: &'static str, example: &str) -> Option<At<String>> {
+    /// Like `string`, but reports a missing key.
+    pub fn required(&mut self, key: &'static str, example: &str) -> Option<Located<String>> {
         if !self.has(key) {
             self.known.push(key);
             self.missing(key, example);
@@ -123,41 +125,41 @@ impl<'a, 'i> Reader<'a, 'i> {
         self.string(key)
     }
 
-    /// A list of texts; one text alone counts as a list of one.
-    pub fn strings(&mut self, key: &'static str) -> Option<Vec<At<String>>> {
+    /// Reads a list of strings. A single string counts as a list of one.
+    pub fn strings(&mut self, key: &'static str) -> Option<Vec<Located<String>>> {
         let value = self.value(key)?;
         match value.get_ref() {
-            DeValue::String(text) => Some(vec![At { value: text.to_string(), span: value.span() }]),
+            DeValue::String(text) => Some(vec![Located { value: text.to_string(), span: value.span() }]),
             DeValue::Array(array) => Some(
                 array
                     .iter()
                     .filter_map(|item| match item.get_ref() {
-                        DeValue::String(text) => Some(At { value: text.to_string(), span: item.span() }),
-                        other => self.wrong_type(item, "a text", other),
+                        DeValue::String(text) => Some(Located { value: text.to_string(), span: item.span() }),
+                        other => self.wrong_type(item, "a string", other),
                     })
                     .collect(),
             ),
-            other => self.wrong_type(value, "a list of texts", other),
+            other => self.wrong_type(value, "a list of strings", other),
         }
     }
 
-    /// A list of texts, each read by `parse`; its `Err` is (what is wrong, what to write).
+    /// Reads a list of strings and parses each with `parse`, whose error is (message, hint).
     pub fn list<T>(
         &mut self,
         key: &'static str,
         parse: impl Fn(&str) -> Result<T, (String, String)>,
-    ) -> Option<Vec<At<T>>> {
+    ) -> Option<Vec<Located<T>>> {
         let items = self.strings(key)?;
         Some(items.into_iter().filter_map(|item| self.parsed(item, &parse)).collect())
     }
 
     pub fn parsed<T>(
         &self,
-        item: At<String>,
+        item: Located<String>,
         parse: impl Fn(&str) -> Result<T, (String, String)>,
-    ) -> Option<At<T>> {
+    ) -> Option<Located<T>> {
         match parse(&item.value) {
-            Ok(value) => Some(At { value, span: item.span }),
+            Ok(value) => Some(Located { value, span: item.span }),
             Err((text, help)) => {
                 self.notes.add(Diagnostic::error(Code::Value, item.span, text).help(help));
                 None
@@ -165,7 +167,7 @@ impl<'a, 'i> Reader<'a, 'i> {
         }
     }
 
-    pub fn duration_ms(&mut self, key: &'static str) -> Option<At<u64>> {
+    pub fn duration_ms(&mut self, key: &'static str) -> Option<Located<u64>> {
         let text = self.unit_value(key, "a duration", "\"30s\", \"4h\" or \"250ms\"")?;
         self.parsed(text, |text| {
             units::duration_ms(text).ok_or_else(|| {
@@ -177,7 +179,7 @@ impl<'a, 'i> Reader<'a, 'i> {
         })
     }
 
-    pub fn octets(&mut self, key: &'static str) -> Option<At<u64>> {
+    pub fn octets(&mut self, key: &'static str) -> Option<Located<u64>> {
         let text = self.unit_value(key, "a size", "\"500GiB\" or \"256MiB\"")?;
         self.parsed(text, |text| {
             units::octets(text).ok_or_else(|| {
@@ -189,59 +191,64 @@ impl<'a, 'i> Reader<'a, 'i> {
         })
     }
 
-    pub fn flag(&mut self, key: &'static str) -> Option<At<bool>> {
+    pub fn flag(&mut self, key: &'static str) -> Option<Located<bool>> {
         let value = self.value(key)?;
         match value.get_ref() {
-            DeValue::Boolean(flag) => Some(At { value: *flag, span: value.span() }),
-            other => self.wrong_type(value, "true or false", other),
+            DeValue::Boolean(flag) => Some(Located { value: *flag, span: value.span() }),
+            other => self.wrong_type(value, "a boolean", other),
         }
     }
 
-    /// A word out of a list. `later`: words that are valid but not built yet.
-    pub fn word<T: Copy>(&mut self, key: &'static str, words: &[(&str, T)], later: &[&str]) -> Option<At<T>> {
+    /// Reads one of `words`. The values in `unsupported` are valid but not implemented yet.
+    pub fn word<T: Copy>(
+        &mut self,
+        key: &'static str,
+        words: &[(&str, T)],
+        unsupported: &[&str],
+    ) -> Option<Located<T>> {
         let text = self.string(key)?;
-        self.choose(key, text, words, later)
+        self.choose(key, text, words, unsupported)
     }
 
     pub fn choose<T: Copy>(
         &self,
         key: &str,
-        text: At<String>,
+        text: Located<String>,
         words: &[(&str, T)],
-        later: &[&str],
-    ) -> Option<At<T>> {
+        unsupported: &[&str],
+    ) -> Option<Located<T>> {
         if let Some((_, value)) = words.iter().find(|(word, _)| *word == text.value) {
-            return Some(At { value: *value, span: text.span });
+            return Some(Located { value: *value, span: text.span });
         }
         let all: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        if later.contains(&text.value.as_str()) {
-            self.not_built(
+        if unsupported.contains(&text.value.as_str()) {
+            self.report_unsupported(
                 text.span,
                 &format!("{key} = {:?}", text.value),
-                &format!("there is {}", quoted(&all)),
+                &format!("supported values: {}", quoted(&all)),
             );
             return None;
         }
-        let help = match nearest(&text.value, all.iter().copied().chain(later.iter().copied())) {
+        let help = match nearest(&text.value, all.iter().copied().chain(unsupported.iter().copied())) {
             Some(near) => format!("did you mean {near:?}?"),
             None => format!("one of {}", quoted(&all)),
         };
-        let text_of = format!("{:?} is no value for {key}", text.value);
+        let text_of = format!("{:?} is not a valid value for {key}", text.value);
         self.notes.add(Diagnostic::error(Code::Value, text.span, text_of).help(help));
         None
     }
 
-    /// A table inside this one.
+    /// Reads a nested table.
     pub fn table(&mut self, key: &'static str) -> Option<Reader<'a, 'i>> {
         let value = self.value(key)?;
         let span = self.key_span(key);
         match value.get_ref() {
-            DeValue::Table(table) => Some(self.inside(table, key, span)),
+            DeValue::Table(table) => Some(self.nested(table, key, span)),
             other => self.wrong_type(value, "a table", other),
         }
     }
 
-    /// Tables with names that the user chose, in the order of the file.
+    /// Reads tables with user-chosen names, in file order.
     pub fn named_tables(&mut self, key: &'static str) -> Vec<(String, Reader<'a, 'i>)> {
         let Some(outer) = self.table(key) else { return Vec::new() };
         let mut entries: Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> =
@@ -249,14 +256,14 @@ impl<'a, 'i> Reader<'a, 'i> {
         entries.sort_by_key(|(name, _)| name.span().start);
         let mut tables = Vec::new();
         for (name, value) in entries {
-            if let Err(help) = usable_name(name.get_ref()) {
-                let text = format!("{:?} is no name", name.get_ref());
+            if let Err(help) = validate_name(name.get_ref()) {
+                let text = format!("{:?} is not a valid name", name.get_ref());
                 self.notes.add(Diagnostic::error(Code::Value, name.span(), text).help(help));
             }
             match value.get_ref() {
                 DeValue::Table(table) => {
                     tables
-                        .push((name.get_ref().to_string(), outer.inside(table, name.get_ref(), name.span())));
+                        .push((name.get_ref().to_string(), outer.nested(table, name.get_ref(), name.span())));
                 }
                 other => {
                     let _: Option<()> = self.wrong_type(value, "a table", other);
@@ -266,15 +273,15 @@ impl<'a, 'i> Reader<'a, 'i> {
         tables
     }
 
-    /// A table written as a value: `{ file = "x" }`.
+    /// Reads an inline table such as `{ file = "x" }`.
     pub fn of_value(&self, key: &str, value: &'a Spanned<DeValue<'i>>) -> Option<Reader<'a, 'i>> {
         match value.get_ref() {
-            DeValue::Table(table) => Some(self.inside(table, key, value.span())),
+            DeValue::Table(table) => Some(self.nested(table, key, value.span())),
             _ => None,
         }
     }
 
-    /// Says that a key which must be there is not.
+    /// Reports a missing required key.
     pub fn missing(&self, key: &str, example: &str) {
         let holder = if self.path.is_empty() { "the file".to_owned() } else { self.path.clone() };
         self.notes.add(
@@ -283,54 +290,59 @@ impl<'a, 'i> Reader<'a, 'i> {
         );
     }
 
-    /// Refuses a valid option that this version does not have.
-    pub fn not_built(&self, span: Range<usize>, option: &str, help: &str) {
+    /// Rejects a valid option that this version does not implement.
+    pub fn report_unsupported(&self, span: Range<usize>, option: &str, help: &str) {
         self.notes.add(
-            Diagnostic::error(Code::NotBuilt, span, format!("{option} is not built yet"))
-                .label("refused, so that it is not ignored in silence")
+            Diagnostic::error(Code::NotBuilt, span, format!("{option} is not supported yet"))
+                .label("rejected rather than silently ignored")
                 .help(help),
         );
     }
 
     pub fn wrong_type<T>(&self, value: &Spanned<DeValue<'_>>, wanted: &str, is: &DeValue<'_>) -> Option<T> {
-        let text = format!("{wanted} is needed here, this is {}", type_name(is));
+        let text = format!("expected {wanted}, found {}", type_name(is));
         self.notes.error(Code::Value, value.span(), text);
         None
     }
 
-    /// Reports every key that nothing asked for.
+    /// Reports every key that no accessor requested.
     pub fn finish(self) {
         for (key, _) in self.table.iter() {
             let name: &str = key.get_ref();
             if self.known.contains(&name) {
                 continue;
             }
-            let place = if self.path.is_empty() { "here".to_owned() } else { format!("in {}", self.path) };
+            let place = if self.path.is_empty() {
+                "at the top level".to_owned()
+            } else {
+                format!("in {}", self.path)
+            };
             let help = match nearest(name, self.known.iter().copied()) {
                 Some(near) => format!("did you mean {near}?"),
-                None => format!("there is {}", self.known.join(", ")),
+                None => format!("valid keys: {}", self.known.join(", ")),
             };
             self.notes.add(
-                Diagnostic::error(Code::UnknownKey, key.span(), format!("no key {name} {place}")).help(help),
+                Diagnostic::error(Code::UnknownKey, key.span(), format!("unknown key {name} {place}"))
+                    .help(help),
             );
         }
     }
 
-    fn inside(&self, table: &'a DeTable<'i>, key: &str, span: Range<usize>) -> Reader<'a, 'i> {
+    fn nested(&self, table: &'a DeTable<'i>, key: &str, span: Range<usize>) -> Reader<'a, 'i> {
         let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
         Reader { table, span, path, known: Vec::new(), notes: self.notes }
     }
 
-    /// A text with a unit; a bare number gets a hint of its own.
-    fn unit_value(&mut self, key: &'static str, what: &str, examples: &str) -> Option<At<String>> {
+    /// Reads a string with a unit. A bare number gets a specific hint.
+    fn unit_value(&mut self, key: &'static str, what: &str, examples: &str) -> Option<Located<String>> {
         let value = self.value(key)?;
         match value.get_ref() {
-            DeValue::String(text) => Some(At { value: text.to_string(), span: value.span() }),
+            DeValue::String(text) => Some(Located { value: text.to_string(), span: value.span() }),
             DeValue::Integer(_) | DeValue::Float(_) => {
                 let text = format!("{what} needs a unit");
                 self.notes.add(
                     Diagnostic::error(Code::Value, value.span(), text)
-                        .help(format!("write it as a text: {examples}")),
+                        .help(format!("write it as a string: {examples}")),
                 );
                 None
             }
@@ -339,7 +351,7 @@ impl<'a, 'i> Reader<'a, 'i> {
     }
 }
 
-/// The known word that a mistyped one most likely stands for.
+/// Returns the known word closest to a mistyped one, if any is close enough.
 pub fn nearest<'w>(typed: &str, known: impl Iterator<Item = &'w str>) -> Option<&'w str> {
     let lowered = typed.to_ascii_lowercase().replace('-', "_");
     known
@@ -353,8 +365,8 @@ fn quoted(words: &[&str]) -> String {
     words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Names appear in logs, metrics and commands.
-fn usable_name(name: &str) -> Result<(), String> {
+/// Validates a name for use in logs, metrics and commands.
+fn validate_name(name: &str) -> Result<(), String> {
     let fits = (1..=64).contains(&name.len())
         && name.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.'));
     if fits { Ok(()) } else { Err("1 to 64 letters, digits, -, _ or .".to_owned()) }
@@ -362,10 +374,10 @@ fn usable_name(name: &str) -> Result<(), String> {
 
 fn type_name(value: &DeValue<'_>) -> &'static str {
     match value {
-        DeValue::String(_) => "a text",
-        DeValue::Integer(_) => "a number",
-        DeValue::Float(_) => "a fraction",
-        DeValue::Boolean(_) => "true or false",
+        DeValue::String(_) => "a string",
+        DeValue::Integer(_) => "an integer",
+        DeValue::Float(_) => "a float",
+        DeValue::Boolean(_) => "a boolean",
         DeValue::Datetime(_) => "a date",
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
@@ -383,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_word_finds_its_meaning() {
+    fn nearest_suggests_intended_key() {
         let keys = ["advertise", "data_dir", "name", "control", "storage"];
         for (typed, meant) in [
             ("advertize", Some("advertise")),

@@ -1,7 +1,7 @@
-//! The gateway configuration as it is replicated: the text, and the octets of every file that it names.
+//! The gateway configuration in its replicated form: the text and the contents of every file that it references.
 //!
-//! Both may hold secrets: neither is printed by `Debug`, and what leaves the daemon is redacted here first. A secret is
-//! shown as a fingerprint that is keyed, so that it tells "the same" or "another one" and helps nobody to guess.
+//! Both may contain secrets, so `Debug` prints neither, and anything that leaves the daemon is redacted here first. A
+//! secret is shown as a keyed fingerprint, which reveals whether two secrets are equal but does not help to guess them.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -21,26 +21,26 @@ use super::gateway_toml::examine_at;
 use super::swanctl;
 use crate::api;
 use crate::config::url::is_url;
-use crate::error::Fault;
+use crate::error::UserError;
 use crate::io::clock::{Clock, SystemClock};
 
-/// Octets of `gateway.toml`.
+/// Maximum size of `gateway.toml` in bytes.
 pub const TEXT_LEN_MAX: usize = 1 << 20;
-/// Octets of one file that it names, and how many it may name.
+/// Maximum size in bytes of a referenced file, and maximum number of such files.
 pub const FILE_LEN_MAX: usize = 64 << 10;
 pub const FILES_MAX: usize = 1024;
-/// Octets of a revocation list in a file, which goes through the log. Longer ones are fetched by their address.
+/// Maximum size in bytes of a CRL file, which is replicated through the log. Larger CRLs must be fetched by URL.
 pub const CRL_LEN_MAX: usize = 1 << 20;
-/// Octets of all of them together.
+/// Maximum total size in bytes of all referenced files.
 pub const FILES_LEN_MAX: usize = 2 << 20;
 
-/// Keys whose text is a secret when it is written into the file.
+/// Keys whose inline string value is a secret.
 const SECRET_KEYS: [&str; 4] = ["psk", "ppk", "eap", "secret"];
 
-/// Sections whose files and keys of that kind are secrets.
+/// Sections in which referenced files and `SECRET_KEYS` values are secrets.
 const SECRET_SECTIONS: [&str; 2] = ["secrets", "radius"];
 
-/// Keys whose text is the name of a file, or a list of such.
+/// Keys whose value is a file name or a list of file names.
 const FILE_KEYS: [&str; 4] = ["key", "file", "cert", CRL];
 const CRL: &str = "crl";
 
@@ -48,23 +48,23 @@ const CRL: &str = "crl";
 pub struct GatewaySource {
     /// The text of `gateway.toml` as it was applied.
     pub toml: String,
-    /// By the name that the text uses, whatever directory it was read from.
+    /// File contents, keyed by the name used in the text, regardless of the directory that they were read from.
     pub files: BTreeMap<String, Secret>,
 }
 
-/// A source as read from disk, with everything there is to say about it.
+/// A source read from disk, with its diagnostics.
 #[derive(Debug)]
 pub struct Loaded {
     pub source: GatewaySource,
     pub report: Report,
-    /// Only without a mistake.
+    /// `None` if there is an error.
     pub gateway: Option<Gateway>,
 }
 
 impl GatewaySource {
-    /// Reads a file and what it names, relative to it, and checks all of it. A `Fault` only when the file itself cannot
+    /// Reads and validates a file and the files that it references, relative to it. Fails only if the main file cannot
     /// be read.
-    pub fn load(path: &Path) -> Result<Loaded, Fault> {
+    pub fn load(path: &Path) -> Result<Loaded, UserError> {
         let text = read_text(path)?;
         if swanctl::is_swanctl(&text) {
             return Ok(swanctl::load(path, text));
@@ -75,10 +75,10 @@ impl GatewaySource {
         Ok(Loaded { source, report, gateway })
     }
 
-    /// Reads the files that the text names, relative to `base`, but for those that are there, and checks all of it.
+    /// Reads the referenced files that are not loaded yet, relative to `base`, and validates the whole source.
     pub fn complete(&mut self, base: &Path) -> (Option<Gateway>, Vec<Diagnostic>) {
         let mut diagnostics = Vec::new();
-        for Named { file, span, secret, len_max } in files_named(&self.toml) {
+        for FileReference { file, span, secret, len_max } in referenced_files(&self.toml) {
             if self.files.contains_key(&file) {
                 continue;
             }
@@ -86,19 +86,19 @@ impl GatewaySource {
                 Ok(octets) => {
                     self.files.insert(file, octets);
                 }
-                Err(diagnostic) => diagnostics.push(diagnostic.help("the name is relative to this file")),
+                Err(diagnostic) => diagnostics.push(diagnostic.help("the path is relative to this file")),
             }
         }
         let total: usize = self.files.iter().map(|(name, octets)| name.len() + octets.len()).sum();
         if self.files.len() > FILES_MAX || total > FILES_LEN_MAX {
             let text = format!(
-                "the files that it names are too many or too big: {FILES_MAX} and {FILES_LEN_MAX} octets are allowed"
+                "the referenced files exceed the limit of {FILES_MAX} files or {FILES_LEN_MAX} bytes in total"
             );
             diagnostics.push(Diagnostic::error(Code::File, 0..0, text));
         }
         let now_s = i64::try_from(SystemClock.utc().0 / 1_000).ok();
         let (gateway, found) = examine_at(self, 0, now_s);
-        // A file that could not be read is told once.
+        // Report an unreadable file only once.
         let unread: Vec<Range<usize>> =
             diagnostics.iter().map(|diagnostic| diagnostic.span.clone()).collect();
         diagnostics.extend(
@@ -106,11 +106,11 @@ impl GatewaySource {
                 .into_iter()
                 .filter(|diagnostic| diagnostic.code != Code::File || !unread.contains(&diagnostic.span)),
         );
-        let sound = !diagnostics.iter().any(Diagnostic::is_error);
-        (gateway.filter(|_| sound), diagnostics)
+        let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
+        (gateway.filter(|_| is_valid), diagnostics)
     }
 
-    /// The text with every secret in it replaced by its fingerprint.
+    /// Returns the text with every inline secret replaced by its fingerprint.
     pub fn redacted(&self, key: &Secret) -> String {
         let mut text = String::new();
         let mut end = 0;
@@ -139,7 +139,7 @@ impl GatewaySource {
             .collect()
     }
 
-    /// What differs, key by key, in alphabetical order. Comments and layout do not count.
+    /// Returns the changed keys in alphabetical order. Comments and layout are ignored.
     pub fn diff(&self, newer: &GatewaySource, key: &Secret) -> Vec<api::ConfigChange> {
         let (old, new) = (self.flattened(key), newer.flattened(key));
         let keys: std::collections::BTreeSet<&String> = old.keys().chain(new.keys()).collect();
@@ -180,14 +180,14 @@ impl GatewaySource {
                     flat.insert(path, texts_of(value).map(named).collect::<Vec<_>>().join(", "));
                 }
                 other => {
-                    flat.insert(path, shown(other));
+                    flat.insert(path, format_value(other));
                 }
             }
         }
     }
 }
 
-/// The text with the octets of every secret in it replaced by asterisks, for drawing: places stay the same.
+/// Replaces the bytes of every inline secret with asterisks, preserving offsets, for rendering diagnostics.
 pub fn masked(text: &str) -> String {
     let mut octets = text.as_bytes().to_vec();
     for span in inline_secrets(text).into_iter().chain(lines_with_secrets(text)) {
@@ -197,30 +197,30 @@ pub fn masked(text: &str) -> String {
             }
         }
     }
-    // A whole character was replaced, octet by octet, or none of it.
+    // Characters are replaced completely or not at all, so the result is valid UTF-8.
     String::from_utf8_lossy(&octets).into_owned()
 }
 
 impl fmt::Debug for GatewaySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GatewaySource({} octets of text, {} files)", self.toml.len(), self.files.len())
+        write!(f, "GatewaySource({} bytes of text, {} files)", self.toml.len(), self.files.len())
     }
 }
 
-/// `3f9ac01d22b4`: the same for the same octets under the same key.
+/// Returns a keyed fingerprint such as `3f9ac01d22b4`.
 fn fingerprint(key: &Secret, octets: &[u8]) -> String {
     let digest = Prf::HmacSha256.prf(key.as_bytes(), &[b"pontoon fingerprint", octets]);
     digest.as_bytes().iter().take(6).map(|octet| format!("{octet:02x}")).collect()
 }
 
-/// The text of a configuration file.
-pub fn read_text(path: &Path) -> Result<String, Fault> {
-    let fault = |why: String| Fault::usage(format!("cannot read {}", path.display())).why(why);
-    let octets = read_bounded(path, TEXT_LEN_MAX).map_err(fault)?;
+/// Reads a configuration file as UTF-8.
+pub fn read_text(path: &Path) -> Result<String, UserError> {
+    let read_error = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
+    let octets = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
     String::from_utf8(octets).map_err(|error| {
         let line =
             error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|c| **c == b'\n').count() + 1;
-        fault(format!("line {line} is not UTF-8"))
+        read_error(format!("line {line} is not UTF-8"))
     })
 }
 
@@ -235,14 +235,14 @@ fn read_named(
     })?;
     let octets = Secret::from(octets);
     if secret
-        && let Ok(about) = fs::metadata(path)
-        && about.permissions().mode() & 0o077 != 0
+        && let Ok(metadata) = fs::metadata(path)
+        && metadata.permissions().mode() & 0o077 != 0
     {
         diagnostics.push(
             Diagnostic::warning(
                 Code::Secret,
                 span.clone(),
-                format!("{} may be read by others", path.display()),
+                format!("{} is readable by other users", path.display()),
             )
             .help(format!("chmod 0600 {}", path.display())),
         );
@@ -250,40 +250,40 @@ fn read_named(
     Ok(octets)
 }
 
-/// A regular file of at most `limit` octets.
+/// Reads a regular file of at most `limit` bytes.
 pub fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
     let file = fs::File::open(path).map_err(|error| reason(&error))?;
-    let about = file.metadata().map_err(|error| reason(&error))?;
-    if about.is_dir() {
+    let metadata = file.metadata().map_err(|error| reason(&error))?;
+    if metadata.is_dir() {
         return Err("it is a directory".to_owned());
     }
-    let mut octets = Vec::with_capacity(usize::try_from(about.len()).unwrap_or(0).min(limit) + 1);
+    let mut octets = Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0).min(limit) + 1);
     file.take(limit as u64 + 1).read_to_end(&mut octets).map_err(|error| reason(&error))?;
     if octets.len() > limit {
-        return Err(format!("it has more than {limit} octets"));
+        return Err(format!("the file exceeds {limit} bytes"));
     }
     Ok(octets)
 }
 
-/// Without "(os error 2)".
+/// Formats common I/O errors without the "(os error 2)" suffix.
 fn reason(error: &std::io::Error) -> String {
     match error.kind() {
-        std::io::ErrorKind::NotFound => "there is no such file".to_owned(),
+        std::io::ErrorKind::NotFound => "no such file".to_owned(),
         std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
         _ => error.to_string(),
     }
 }
 
-/// A file that the text names, and where.
-struct Named {
+/// A referenced file and the location of the reference.
+struct FileReference {
     file: String,
     span: Range<usize>,
-    /// Nobody else should be able to read it.
+    /// True if the file should not be readable by other users.
     secret: bool,
     len_max: usize,
 }
 
-fn files_named(text: &str) -> Vec<Named> {
+fn referenced_files(text: &str) -> Vec<FileReference> {
     let mut found = Vec::new();
     for section in ["authorities", "connections"].iter().chain(&SECRET_SECTIONS) {
         walk(text, section, &mut |key, value| {
@@ -294,16 +294,16 @@ fn files_named(text: &str) -> Vec<Named> {
             let len_max = if key == CRL { CRL_LEN_MAX } else { FILE_LEN_MAX };
             for (name, within) in texts_of(value.get_ref()).filter(|(name, _)| key != CRL || !is_url(name)) {
                 let span = within.unwrap_or(value.span());
-                found.push(Named { file: name.to_owned(), span, secret, len_max });
+                found.push(FileReference { file: name.to_owned(), span, secret, len_max });
             }
         });
     }
-    // A certificate may share a file with its key: then the file is a secret.
+    // A certificate may share a file with its key, which makes the file a secret.
     found.sort_by_key(|named| !named.secret);
     found
 }
 
-/// A text, or each of a list with its place.
+/// Iterates over a single string, or over the strings of a list with their locations.
 fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option<Range<usize>>)> {
     let (alone, list) = match value {
         DeValue::String(text) => (Some((text.as_ref(), None)), None),
@@ -314,7 +314,7 @@ fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option
     alone.into_iter().chain(list.into_iter().flatten().filter_map(text))
 }
 
-/// Where secrets are written into the text, in its order.
+/// Returns the locations of inline secrets, in file order.
 fn inline_secrets(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     for section in SECRET_SECTIONS {
@@ -328,7 +328,7 @@ fn inline_secrets(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// What follows `psk =` on a line and is no table: where the grammar is broken, nothing else tells a secret.
+/// Finds quoted values after `psk =` and the like by scanning lines, so that secrets are masked despite syntax errors.
 fn lines_with_secrets(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut start = 0;
@@ -363,7 +363,7 @@ fn walk(text: &str, section: &str, visit: &mut dyn FnMut(&str, &Spanned<DeValue<
     }
 }
 
-fn shown(value: &DeValue<'_>) -> String {
+fn format_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("{text:?}"),
         DeValue::Integer(number) => number.to_string(),
@@ -371,7 +371,7 @@ fn shown(value: &DeValue<'_>) -> String {
         DeValue::Boolean(value) => value.to_string(),
         DeValue::Datetime(date) => date.to_string(),
         DeValue::Array(items) => {
-            let items: Vec<String> = items.iter().map(|item| shown(item.get_ref())).collect();
+            let items: Vec<String> = items.iter().map(|item| format_value(item.get_ref())).collect();
             format!("[{}]", items.join(", "))
         }
         DeValue::Table(_) => "{}".to_owned(),
@@ -406,7 +406,7 @@ psk = { file = "y.psk" }
     }
 
     #[test]
-    fn a_file_is_read_with_what_it_names_and_modes_are_looked_at() {
+    fn load_reads_referenced_files_and_checks_modes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gateway.toml");
         fs::write(&path, TEXT).unwrap();
@@ -415,14 +415,14 @@ psk = { file = "y.psk" }
             loaded.report.diagnostics.iter().map(|d| (d.code, d.level, d.span.start)).collect();
         assert_eq!(texts.len(), 2, "{texts:?}");
         assert!(loaded.gateway.is_none());
-        assert!(loaded.report.diagnostics[1].text.ends_with("y.psk: there is no such file"));
+        assert!(loaded.report.diagnostics[1].text.ends_with("y.psk: no such file"));
 
         let psk = dir.path().join("y.psk");
         fs::write(&psk, "another secret of a good length\n").unwrap();
         fs::set_permissions(&psk, fs::Permissions::from_mode(0o644)).unwrap();
         let loaded = GatewaySource::load(&path).unwrap();
         assert_eq!(loaded.report.summary(), "2 warnings");
-        assert!(loaded.report.diagnostics[1].text.ends_with("y.psk may be read by others"));
+        assert!(loaded.report.diagnostics[1].text.ends_with("y.psk is readable by other users"));
         assert!(loaded.gateway.is_some());
 
         fs::set_permissions(&psk, fs::Permissions::from_mode(0o600)).unwrap();
@@ -430,20 +430,20 @@ psk = { file = "y.psk" }
     }
 
     #[test]
-    fn what_cannot_be_read_at_all() {
+    fn load_fails_for_unreadable_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gateway.toml");
         let why = |path: &Path| GatewaySource::load(path).unwrap_err().why.unwrap();
-        assert_eq!(why(&path), "there is no such file");
+        assert_eq!(why(&path), "no such file");
         assert_eq!(why(dir.path()), "it is a directory");
         fs::write(&path, b"a = 1\nb = \"\xff\"\n").unwrap();
         assert_eq!(why(&path), "line 2 is not UTF-8");
         fs::write(&path, vec![b'#'; TEXT_LEN_MAX + 1]).unwrap();
-        assert!(why(&path).contains("more than"));
+        assert!(why(&path).contains("exceeds"));
     }
 
     #[test]
-    fn no_drawing_and_no_redacted_text_shows_a_secret() {
+    fn masked_and_redacted_text_hide_secrets() {
         let source = GatewaySource { toml: TEXT.to_owned(), files: BTreeMap::new() };
         let shown = source.redacted(&key());
         assert!(
@@ -467,17 +467,17 @@ psk = { file = "y.psk" }
     }
 
     #[test]
-    fn lists_are_files_or_addresses() {
+    fn crl_entries_are_files_or_urls() {
         let toml = "[authorities.a]\ncrl = [\"a.crl\", \"http://pki/a.crl\", \"b.crl\"]\n[authorities.b]\ncrl = \"http://pki/b\"\n";
         let named: Vec<(String, Range<usize>)> =
-            files_named(toml).into_iter().map(|named| (named.file, named.span)).collect();
+            referenced_files(toml).into_iter().map(|named| (named.file, named.span)).collect();
         assert_eq!(named, [("a.crl".to_owned(), 23..30), ("b.crl".to_owned(), 52..59)]);
         let with = |octets: &[u8]| GatewaySource {
             toml: toml.to_owned(),
             files: [("b.crl".to_owned(), Secret::from_slice(octets))].into(),
         };
         let changes = with(b"1").diff(&with(b"2"), &key());
-        assert_eq!(changes.len(), 1, "the file has changed, not its name: {changes:?}");
+        assert_eq!(changes.len(), 1, "a change of file contents is detected: {changes:?}");
         let shown = changes[0].new.as_deref().unwrap();
         assert!(
             shown.starts_with("\"a.crl\" <absent>, \"http://pki/a.crl\" <fetched>, \"b.crl\" <"),
@@ -486,7 +486,7 @@ psk = { file = "y.psk" }
     }
 
     #[test]
-    fn a_diff_tells_keys_and_fingerprints() {
+    fn diff_reports_keys_and_fingerprints() {
         let with = |toml: String, psk: &str| GatewaySource {
             toml,
             files: [("y.psk".to_owned(), Secret::from_slice(psk.as_bytes()))].into(),

@@ -1,9 +1,9 @@
-//! Proposals in swanctl's words, `aes256gcm16-prfsha384-ecp384` or `aes128-aes256-sha256-modp2048`, and the two profiles
-//! `modern` and `legacy`.
+//! Parses proposals in swanctl syntax, such as `aes256gcm16-prfsha384-ecp384` or `aes128-aes256-sha256-modp2048`, and
+//! the profiles `modern` and `legacy`.
 //!
-//! Several algorithms of one kind in a proposal mean each of them; the result is every combination, in the order in
-//! which they are written. `ke1_mlkem768` to `ke7_…` are further key exchanges. Algorithms that are sound but not built, and
-//! those that are too weak, are told apart.
+//! Several algorithms of one kind are alternatives; the result is every combination, in the order written.
+//! `ke1_mlkem768` to `ke7_…` are additional key exchanges. Secure but unimplemented algorithms get a different error
+//! from weak ones.
 
 use crypto::cipher::{Cipher, Integ, Protection};
 use crypto::kex::Group;
@@ -12,8 +12,8 @@ use ipsec::policy::{AdditionalKe, EspProposal, IkeProposal, suites as profiles};
 
 use super::reader::nearest;
 
-/// (what is wrong, what to write).
-pub type Wrong = (String, String);
+/// A parse error: (message, hint).
+pub type InvalidValue = (String, String);
 
 const CIPHERS: &[(&str, Cipher)] = &[
     ("aes256gcm16", Cipher::AesGcm256),
@@ -45,11 +45,11 @@ const GROUPS: &[(&str, Group)] = &[
     ("modp3072", Group::Modp3072),
     ("modp4096", Group::Modp4096),
 ];
-/// Only behind another one, in `ke1_…` to `ke7_…`.
-const FURTHER: &[(&str, Group)] =
+/// Methods that are valid only as additional key exchanges, in `ke1_…` to `ke7_…`.
+const ADDITIONAL_ONLY: &[(&str, Group)] =
     &[("mlkem512", Group::MlKem512), ("mlkem768", Group::MlKem768), ("mlkem1024", Group::MlKem1024)];
-/// Sound, known to swanctl, not built.
-const LATER: &[&str] = &[
+/// Secure algorithms that swanctl supports but pontoon does not implement.
+const UNSUPPORTED: &[&str] = &[
     "aes192",
     "aes192gcm16",
     "aes192gcm128",
@@ -87,9 +87,9 @@ const LATER: &[&str] = &[
     "ecp512bp",
     "sha256_96",
 ];
-/// Weak as well, but there is no other way to Windows out of the box (IN-2).
+/// Weak algorithms that Windows needs with its default settings, available only through `legacy` (IN-2).
 const IN_LEGACY: &[&str] = &["sha1", "sha", "prfsha1", "modp1024"];
-/// What must not protect anything today (RFC 8247, RFC 8221).
+/// Algorithms that are too weak to use (RFC 8247, RFC 8221).
 const WEAK: &[&str] = &[
     "3des",
     "des",
@@ -110,18 +110,18 @@ const WEAK: &[&str] = &[
     "md5_128",
 ];
 
-/// One entry of `ike = [...]`.
-pub fn ike(text: &str) -> Result<Vec<IkeProposal>, Wrong> {
+/// Parses one entry of `ike = [...]`.
+pub fn ike(text: &str) -> Result<Vec<IkeProposal>, InvalidValue> {
     match text {
         "modern" => return Ok(profiles::modern_ike()),
         "legacy" => return Ok(profiles::legacy_ike()),
         _ => {}
     }
-    let words = Words::read(text)?;
+    let words = Algorithms::read(text)?;
     if words.esn.is_some() {
-        return Err(("an IKE proposal has no esn".to_owned(), "esn goes into esp = [...]".to_owned()));
+        return Err(("esn is not valid in an IKE proposal".to_owned(), "move it to esp = [...]".to_owned()));
     }
-    // As swanctl does: an integrity algorithm that nothing else needs names the PRF.
+    // As in swanctl, the PRF defaults to the hash of the integrity algorithm.
     let prfs = if words.prfs.is_empty() {
         words.integs.iter().map(|integ| prf_of(*integ)).collect()
     } else {
@@ -136,12 +136,12 @@ pub fn ike(text: &str) -> Result<Vec<IkeProposal>, Wrong> {
     if words.groups.is_empty() {
         return Err((format!("{text:?} has no key exchange"), format!("add one: {text}-x25519")));
     }
-    let further = words.further()?;
+    let additional_kes = words.additional_combinations()?;
     let mut proposals = Vec::new();
     for protection in words.protections(true)? {
         for &prf in &prfs {
             for &group in &words.groups {
-                proposals.extend(further.iter().map(|additional| IkeProposal {
+                proposals.extend(additional_kes.iter().map(|additional| IkeProposal {
                     additional: *additional,
                     ..IkeProposal::new(protection, prf, group)
                 }));
@@ -151,31 +151,31 @@ pub fn ike(text: &str) -> Result<Vec<IkeProposal>, Wrong> {
     Ok(proposals)
 }
 
-/// One entry of `esp = [...]`.
-pub fn esp(text: &str) -> Result<Vec<EspProposal>, Wrong> {
+/// Parses one entry of `esp = [...]`.
+pub fn esp(text: &str) -> Result<Vec<EspProposal>, InvalidValue> {
     match text {
         "modern" => return Ok(profiles::modern_esp()),
         "legacy" => return Ok(profiles::legacy_esp()),
         _ => {}
     }
-    let words = Words::read(text)?;
+    let words = Algorithms::read(text)?;
     if !words.prfs.is_empty() {
         return Err((
-            "an ESP proposal has no pseudo-random function".to_owned(),
-            "it goes into ike = [...] of the connection".to_owned(),
+            "a pseudo-random function is not valid in an ESP proposal".to_owned(),
+            "move it to the connection's ike = [...]".to_owned(),
         ));
     }
-    if words.groups.is_empty() && !words.further.is_empty() {
-        let help = format!("put the first one before it: x25519-{}", text.rsplit('-').next().unwrap_or(text));
-        return Err((format!("{text:?} has further key exchanges and no first one"), help));
+    if words.groups.is_empty() && !words.additional.is_empty() {
+        let help = format!("add a primary key exchange: x25519-{}", text.rsplit('-').next().unwrap_or(text));
+        return Err((format!("{text:?} has additional key exchanges but no primary one"), help));
     }
-    let further = words.further()?;
+    let additional_kes = words.additional_combinations()?;
     let groups: Vec<Option<Group>> =
         if words.groups.is_empty() { vec![None] } else { words.groups.iter().copied().map(Some).collect() };
     let mut proposals = Vec::new();
     for protection in words.protections(false)? {
         for &group in &groups {
-            proposals.extend(further.iter().map(|additional| EspProposal {
+            proposals.extend(additional_kes.iter().map(|additional| EspProposal {
                 additional: *additional,
                 ..EspProposal::new(protection, group, words.esn.flatten())
             }));
@@ -184,23 +184,23 @@ pub fn esp(text: &str) -> Result<Vec<EspProposal>, Wrong> {
     Ok(proposals)
 }
 
-/// A proposal taken apart.
+/// The algorithms of one proposal, by kind.
 #[derive(Default)]
-struct Words {
+struct Algorithms {
     text: String,
     ciphers: Vec<Cipher>,
     integs: Vec<Integ>,
     prfs: Vec<Prf>,
     groups: Vec<Group>,
-    /// Which of the seven further exchanges, and by what; `None`: it may be left out.
-    further: Vec<(usize, Option<Group>)>,
-    /// `Some(None)`: both are written.
+    /// The number (1 to 7) and method of each additional key exchange. `None` makes that exchange optional.
+    additional: Vec<(usize, Option<Group>)>,
+    /// `Some(None)` if both `esn` and `noesn` are given.
     esn: Option<Option<bool>>,
 }
 
-impl Words {
-    fn read(text: &str) -> Result<Words, Wrong> {
-        let mut words = Words { text: text.to_owned(), ..Words::default() };
+impl Algorithms {
+    fn read(text: &str) -> Result<Algorithms, InvalidValue> {
+        let mut words = Algorithms { text: text.to_owned(), ..Algorithms::default() };
         for word in text.split('-') {
             if let Some(cipher) = find(CIPHERS, word) {
                 words.ciphers.push(cipher);
@@ -210,8 +210,8 @@ impl Words {
                 words.prfs.push(prf);
             } else if let Some(group) = find(GROUPS, word) {
                 words.groups.push(group);
-            } else if let Some(exchange) = further(word) {
-                words.further.push(exchange);
+            } else if let Some(exchange) = parse_additional_ke(word) {
+                words.additional.push(exchange);
             } else if let Some(esn) = find(&[("esn", true), ("noesn", false)], word) {
                 words.esn = match words.esn {
                     None => Some(Some(esn)),
@@ -225,11 +225,12 @@ impl Words {
         Ok(words)
     }
 
-    /// Every combination of further key exchanges. No method comes twice in one.
-    fn further(&self) -> Result<Vec<AdditionalKe>, Wrong> {
+    /// Returns every combination of additional key exchanges that does not repeat a method.
+    fn additional_combinations(&self) -> Result<Vec<AdditionalKe>, InvalidValue> {
         let mut all = vec![AdditionalKe::NONE];
         for number in 1..=AdditionalKe::MAX {
-            let methods = || self.further.iter().filter(|(of, _)| *of == number).map(|(_, method)| *method);
+            let methods =
+                || self.additional.iter().filter(|(of, _)| *of == number).map(|(_, method)| *method);
             if methods().next().is_some() {
                 let with = |before: AdditionalKe, method: Option<Group>| match method {
                     Some(method) => before.with(number, method),
@@ -240,31 +241,31 @@ impl Words {
         }
         if all.is_empty() {
             let text = format!("{:?} has the same key exchange twice", self.text);
-            return Err((text, "each further one has a method of its own".to_owned()));
+            return Err((text, "use a different method for each additional key exchange".to_owned()));
         }
         Ok(all)
     }
 
-    /// `prf_from_integ`: in IKE an integrity algorithm beside an AEAD names the PRF.
-    fn protections(&self, prf_from_integ: bool) -> Result<Vec<Protection>, Wrong> {
+    /// `prf_from_integ` is true for IKE, where an integrity algorithm next to an AEAD cipher selects the PRF.
+    fn protections(&self, prf_from_integ: bool) -> Result<Vec<Protection>, InvalidValue> {
         let text = &self.text;
         let (aead, cbc): (Vec<Cipher>, Vec<Cipher>) =
             self.ciphers.iter().partition(|cipher| cipher.is_aead());
         match (aead.is_empty(), cbc.is_empty(), self.integs.is_empty()) {
             (true, true, _) => {
-                Err((format!("{text:?} has no encryption"), format!("put one in front: aes256gcm16-{text}")))
+                Err((format!("{text:?} has no encryption"), format!("add a cipher: aes256gcm16-{text}")))
             }
             (false, false, _) => Err((
-                format!("{text:?} mixes algorithms with and without an integrity of their own"),
-                "write two proposals: RFC 7296, 3.3 allows no such mixture".to_owned(),
+                format!("{text:?} mixes AEAD and non-AEAD ciphers"),
+                "write two proposals, as RFC 7296, 3.3 requires".to_owned(),
             )),
             (true, false, true) => Err((
                 format!("{text:?} has no integrity algorithm"),
                 "aes128 and aes256 mean CBC, which needs one: add sha256, or write aes256gcm16".to_owned(),
             )),
             (false, true, false) if !prf_from_integ => Err((
-                format!("{text:?} has an integrity algorithm too many"),
-                "AES-GCM and ChaCha20-Poly1305 bring their own: leave it out".to_owned(),
+                format!("{text:?} has a redundant integrity algorithm"),
+                "AES-GCM and ChaCha20-Poly1305 already provide integrity: remove it".to_owned(),
             )),
             (false, true, _) => Ok(aead.iter().filter_map(|cipher| Protection::new(*cipher, None)).collect()),
             (true, false, false) => Ok(cbc
@@ -277,31 +278,32 @@ impl Words {
     }
 }
 
-/// `ke1_mlkem768`, `ke2_ecp384`, `ke1_none`.
-fn further(word: &str) -> Option<(usize, Option<Group>)> {
+/// Parses an additional key exchange: `ke1_mlkem768`, `ke2_ecp384`, `ke1_none`.
+fn parse_additional_ke(word: &str) -> Option<(usize, Option<Group>)> {
     let (number, method) = word.strip_prefix("ke")?.split_once('_')?;
     let number = number.parse().ok().filter(|number| (1..=AdditionalKe::MAX).contains(number))?;
     match method {
         "none" => Some((number, None)),
-        method => Some((number, Some(find(FURTHER, method).or(find(GROUPS, method))?))),
+        method => Some((number, Some(find(ADDITIONAL_ONLY, method).or(find(GROUPS, method))?))),
     }
 }
 
-fn unknown(word: &str) -> Wrong {
-    if find(FURTHER, word).is_some() {
-        let text = format!("{word} is no first key exchange: its messages would be too long");
+fn unknown(word: &str) -> InvalidValue {
+    if find(ADDITIONAL_ONLY, word).is_some() {
+        let text = format!("{word} cannot be the primary key exchange: its messages would be too long");
         return (text, format!("write  x25519-ke1_{word}"));
     }
-    let strong = "strong ones are aes256gcm16, aes128gcm16, chacha20poly1305, aes256-sha256, prfsha256, x25519, ecp256, ecp384, modp2048";
-    if LATER.contains(&word) {
-        return (format!("{word} is not built yet"), strong.to_owned());
+    let strong = "strong algorithms include aes256gcm16, aes128gcm16, chacha20poly1305, aes256-sha256, prfsha256, x25519, ecp256, ecp384, modp2048";
+    if UNSUPPORTED.contains(&word) {
+        return (format!("{word} is not supported yet"), strong.to_owned());
     }
     if IN_LEGACY.contains(&word) {
-        let help = "old clients that offer nothing better get in by the profile \"legacy\": [\"modern\", \"legacy\"]";
-        return (format!("{word} is too weak to be chosen by itself"), help.to_owned());
+        let help = "for old clients that offer nothing stronger, add the profile \"legacy\": [\"modern\", \
+             \"legacy\"]";
+        return (format!("{word} is too weak to be selected individually"), help.to_owned());
     }
     if WEAK.contains(&word) {
-        return (format!("{word} is too weak and is not offered"), strong.to_owned());
+        return (format!("{word} is too weak and is not supported"), strong.to_owned());
     }
     let known = CIPHERS.iter().map(|(word, _)| *word).chain(INTEGS.iter().map(|(word, _)| *word));
     let known = known.chain(PRFS.iter().map(|(word, _)| *word)).chain(GROUPS.iter().map(|(word, _)| *word));
@@ -310,7 +312,7 @@ fn unknown(word: &str) -> Wrong {
         Some(near) => format!("did you mean {near}?"),
         None => strong.to_owned(),
     };
-    (format!("{word:?} is no algorithm"), help)
+    (format!("{word:?} is not a known algorithm"), help)
 }
 
 fn prf_of(integ: Integ) -> Prf {
@@ -332,7 +334,7 @@ mod tests {
     use crate::observe::ike_events::words;
 
     #[test]
-    fn swanctls_words_for_ike() {
+    fn ike_proposals_are_parsed() {
         for (text, expected) in [
             ("aes256gcm16-prfsha384-ecp384", vec!["aes256gcm16-prfsha384-ecp384"]),
             ("aes128gcm16-prfsha256-x25519", vec!["aes128gcm16-prfsha256-x25519"]),
@@ -365,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn swanctls_words_for_esp() {
+    fn esp_proposals_are_parsed() {
         for (text, count, group, esn) in [
             ("aes128gcm16", 1, None, None),
             ("chacha20poly1305-esn", 1, None, Some(true)),
@@ -379,30 +381,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_proposal() {
+    fn invalid_proposals_are_rejected() {
         for (text, in_ike, complaint) in [
             ("aes256gcm16-ecp384", true, "no pseudo-random function"),
             ("aes256gcm16-prfsha384", true, "no key exchange"),
             ("prfsha384-ecp384", true, "no encryption"),
             ("aes256-prfsha256-ecp384", true, "no integrity"),
             ("aes256gcm16-aes128-sha256-ecp256", true, "mixes"),
-            ("aes256gcm16-sha256", false, "too many"),
-            ("aes256gcm16-prfsha256", false, "no pseudo-random function"),
-            ("aes256gcm16-prfsha256-x25519-esn", true, "no esn"),
+            ("aes256gcm16-sha256", false, "redundant integrity"),
+            ("aes256gcm16-prfsha256", false, "pseudo-random function is not valid"),
+            ("aes256gcm16-prfsha256-x25519-esn", true, "esn is not valid"),
             ("3des-sha256-modp2048", true, "too weak"),
-            ("aes256-sha256-modp1024", true, "too weak to be chosen by itself"),
-            ("aes256-sha1", false, "too weak to be chosen by itself"),
-            ("legacy-aes256gcm16", false, "is no algorithm"),
-            ("aes192-sha256-modp2048", true, "not built yet"),
-            ("aes256gmc16-prfsha256-x25519", true, "is no algorithm"),
-            ("", true, "is no algorithm"),
-            ("--", false, "is no algorithm"),
-            ("aes256gcm16-prfsha384-mlkem768", true, "mlkem768 is no first key exchange"),
+            ("aes256-sha256-modp1024", true, "too weak to be selected individually"),
+            ("aes256-sha1", false, "too weak to be selected individually"),
+            ("legacy-aes256gcm16", false, "is not a known algorithm"),
+            ("aes192-sha256-modp2048", true, "not supported yet"),
+            ("aes256gmc16-prfsha256-x25519", true, "is not a known algorithm"),
+            ("", true, "is not a known algorithm"),
+            ("--", false, "is not a known algorithm"),
+            ("aes256gcm16-prfsha384-mlkem768", true, "mlkem768 cannot be the primary key exchange"),
             ("aes256gcm16-prfsha384-ke1_mlkem768", true, "no key exchange"),
-            ("aes256gcm16-ke1_mlkem768", false, "further key exchanges and no first one"),
+            ("aes256gcm16-ke1_mlkem768", false, "additional key exchanges but no primary one"),
             ("aes256gcm16-prfsha384-x25519-ke1_ecp384-ke2_ecp384", true, "the same key exchange twice"),
-            ("aes256gcm16-prfsha384-x25519-ke8_mlkem768", true, "is no algorithm"),
-            ("aes256gcm16-prfsha384-x25519-ke1_mlkem", true, "is no algorithm"),
+            ("aes256gcm16-prfsha384-x25519-ke8_mlkem768", true, "is not a known algorithm"),
+            ("aes256gcm16-prfsha384-x25519-ke1_mlkem", true, "is not a known algorithm"),
         ] {
             let (what, _) = if in_ike { ike(text).unwrap_err() } else { esp(text).unwrap_err() };
             assert!(what.contains(complaint), "{text}: {what}");

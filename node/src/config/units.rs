@@ -1,8 +1,8 @@
-//! Durations and sizes as people write them: a whole number and a unit, nothing else.
+//! Parsing and formatting of durations and sizes. Input is always an integer with a unit.
 
 use std::time::Duration;
 
-/// `250ms`, `30s`, `5m`, `4h`, `2d`; also several in falling order: `1h30m`. In milliseconds.
+/// Parses `250ms`, `30s`, `5m`, `4h` or `2d`, or several in descending order (`1h30m`), into milliseconds.
 pub fn duration_ms(text: &str) -> Option<u64> {
     const UNITS: [(&str, u64); 5] =
         [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
@@ -15,7 +15,7 @@ pub fn duration_ms(text: &str) -> Option<u64> {
     while !rest.is_empty() {
         let (number, behind) = split_number(rest)?;
         let letters = behind.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(behind.len());
-        // Taking from the iterator makes the units fall.
+        // Consuming the iterator enforces descending units.
         let (_, factor) = units.find(|(unit, _)| *unit == &behind[..letters])?;
         total = total.checked_add(number.checked_mul(*factor)?)?;
         rest = behind[letters..].trim_start();
@@ -23,7 +23,7 @@ pub fn duration_ms(text: &str) -> Option<u64> {
     Some(total)
 }
 
-/// `4096B`, `512KiB`, `256MiB`, `500GiB`, `1TiB`, and decimal `kB`, `MB`, `GB`, `TB`. In octets.
+/// Parses `4096B`, `512KiB`, `256MiB`, `500GiB`, `1TiB`, or decimal `kB`, `MB`, `GB`, `TB`, into bytes.
 pub fn octets(text: &str) -> Option<u64> {
     let (number, unit) = split_number(text.trim())?;
     let factor: u64 = match unit.trim_start() {
@@ -41,8 +41,8 @@ pub fn octets(text: &str) -> Option<u64> {
     number.checked_mul(factor)
 }
 
-/// `2h 11m`, `47m`, `8s`: the two largest units, for people.
-pub fn in_words(seconds: u64) -> String {
+/// Formats a duration with up to two units: `2h 11m`, `47m`, `8s`.
+pub fn format_duration(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes, seconds % 60) {
         (0, 0, 0, seconds) => format!("{seconds}s"),
@@ -55,8 +55,8 @@ pub fn in_words(seconds: u64) -> String {
     }
 }
 
-/// `1.2 GB`, decimal, for people.
-pub fn octets_in_words(octets: u64) -> String {
+/// Formats a size in decimal units: `1.2 GB`.
+pub fn format_bytes(octets: u64) -> String {
     const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
     if octets < 1_000 {
         return format!("{octets} B");
@@ -70,7 +70,7 @@ pub fn octets_in_words(octets: u64) -> String {
     format!("{value:.1} {}", UNITS[at])
 }
 
-/// `1,204,332`.
+/// Formats a number with thousands separators: `1,204,332`.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -88,11 +88,11 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
     Some((text[..digits].parse().ok()?, &text[digits..]))
 }
 
-/// For arguments: a number and a unit.
+/// Parses a duration argument: a number and a unit.
 pub fn duration(text: &str) -> Result<Duration, String> {
     duration_ms(text)
         .map(Duration::from_millis)
-        .ok_or_else(|| "a number and a unit: ms, s, m, h or d, as in 30s or 1h30m".to_owned())
+        .ok_or_else(|| "expected a number and a unit: ms, s, m, h or d, as in 30s or 1h30m".to_owned())
 }
 
 #[cfg(test)]
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations() {
+    fn durations_are_parsed() {
         for (text, millis) in [
             ("30s", Some(30_000)),
             ("250ms", Some(250)),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed() {
         for (text, expected) in [
             ("500GiB", Some(500 << 30)),
             ("256 MiB", Some(256 << 20)),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn words() {
+    fn values_are_formatted() {
         for (seconds, text) in [
             (0, "0s"),
             (8, "8s"),
@@ -152,12 +152,12 @@ mod tests {
             (90_000, "1d 1h"),
             (4 * 86_400, "4d"),
         ] {
-            assert_eq!(in_words(seconds), text);
+            assert_eq!(format_duration(seconds), text);
         }
         for (octets, text) in
             [(0, "0 B"), (999, "999 B"), (1_200, "1.2 kB"), (999_990, "1.0 MB"), (14_800_000_000, "14.8 GB")]
         {
-            assert_eq!(octets_in_words(octets), text);
+            assert_eq!(format_bytes(octets), text);
         }
         for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (12_582_912, "12,582,912")] {
             assert_eq!(grouped(number), text);

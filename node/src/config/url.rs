@@ -2,27 +2,27 @@
 
 use hyper::Uri;
 
-/// Octets of an address, and of what a server says that we show.
+/// Maximum length of a URL, and of server-supplied text in error messages.
 pub const TEXT_LEN_MAX: usize = 1_024;
 
-/// `http://pki.example.org/corp.crl`, taken apart.
+/// A parsed URL such as `http://pki.example.org/corp.crl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct HttpUrl {
     pub host: String,
     pub port: u16,
-    /// As the server is told.
+    /// The value of the `Host` header.
     pub authority: String,
     pub path: String,
 }
 
-/// True for what is meant as an address; else it is a file.
+/// Returns whether `text` is meant as a URL rather than a file name.
 pub fn is_url(text: &str) -> bool {
     text.contains("://")
 }
 
-impl Address {
-    /// Or what is wrong with it, and what to write.
-    pub fn parse(text: &str) -> Result<Address, (String, String)> {
+impl HttpUrl {
+    /// Parses a URL. The error holds the problem and a hint.
+    pub fn parse(text: &str) -> Result<HttpUrl, (String, String)> {
         const EXAMPLE: &str = "as in http://pki.example.org/corp.crl";
         let wrong = |why: &str, help: &str| (format!("{text:?} {why}"), help.to_owned());
         let uri: Option<Uri> = text.parse().ok().filter(|_| text.len() <= TEXT_LEN_MAX);
@@ -30,15 +30,15 @@ impl Address {
         match uri.scheme_str() {
             Some("http") => {}
             Some("https") => {
-                let help = "lists are signed, and fetched without TLS: write http://";
+                let help = "CRLs are signed and fetched without TLS: use http://";
                 return Err(wrong("cannot be fetched", help));
             }
-            _ => return Err(wrong("cannot be fetched", "lists come by http://, or as files")),
+            _ => return Err(wrong("cannot be fetched", "use an http:// URL or a file")),
         }
         let authority = uri.authority().filter(|it| !it.as_str().contains('@') && !it.host().is_empty());
         let authority = authority.ok_or_else(|| wrong("names no server", EXAMPLE))?;
         let port = authority.port_u16().unwrap_or(80);
-        Ok(Address {
+        Ok(HttpUrl {
             host: authority.host().trim_start_matches('[').trim_end_matches(']').to_owned(),
             port,
             authority: authority.to_string(),

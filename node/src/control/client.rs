@@ -1,4 +1,4 @@
-//! The tool's side of the control socket. Blocking: the tool does one thing at a time.
+//! The CLI's side of the control socket. Blocking, because the CLI makes one call at a time.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, VERSION};
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 
 #[derive(Debug)]
 pub struct Client {
@@ -20,34 +20,32 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects, or says how to start the daemon.
-    pub fn connect(path: &Path) -> Result<Client, Fault> {
+    /// Connects to the daemon. The error explains how to start it.
+    pub fn connect(path: &Path) -> Result<Client, UserError> {
         match UnixStream::connect(path) {
             Ok(stream) => Ok(Client { stream: BufReader::new(stream), path: path.to_owned() }),
-            Err(error) => Err(unreachable(path, &error)),
+            Err(error) => Err(unreachable_error(path, &error)),
         }
     }
 
-    /// One request and its answer, within `limit`.
-    pub fn call<T: DeserializeOwned>(&mut self, call: Call, limit: Duration) -> Result<T, Fault> {
+    /// Sends a request and waits up to `limit` for the reply.
+    pub fn call<T: DeserializeOwned>(&mut self, call: Call, limit: Duration) -> Result<T, UserError> {
         let deadline = Instant::now() + limit;
         self.send(call)?;
         match self.receive(Some(deadline))? {
-            ReplyBody::Ok(value) => serde_json::from_value(value).map_err(|error| self.other_release(&error)),
-            ReplyBody::Fault(fault) => Err(fault),
-            ReplyBody::Event(_) => {
-                Err(Fault::failed("the daemon answered with an event that was not asked for"))
-            }
+            ReplyBody::Ok(value) => serde_json::from_value(value).map_err(|error| self.decode_error(&error)),
+            ReplyBody::Fault(user_error) => Err(user_error),
+            ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
         }
     }
 
-    /// Hands every event to `each`, until that or the daemon ends it.
+    /// Passes every event to `each`, until it breaks or the daemon ends the stream.
     pub fn events(
         &mut self,
         follow: bool,
         limit: Duration,
-        mut each: impl FnMut(Map<String, Value>) -> Result<ControlFlow<()>, Fault>,
-    ) -> Result<(), Fault> {
+        mut each: impl FnMut(Map<String, Value>) -> Result<ControlFlow<()>, UserError>,
+    ) -> Result<(), UserError> {
         let deadline = (!follow).then(|| Instant::now() + limit);
         self.send(Call::Events { follow })?;
         loop {
@@ -57,83 +55,85 @@ impl Client {
                         return Ok(());
                     }
                 }
-                ReplyBody::Fault(fault) => return Err(fault),
+                ReplyBody::Fault(user_error) => return Err(user_error),
                 ReplyBody::Ok(_) => return Ok(()),
             }
         }
     }
 
-    fn send(&mut self, call: Call) -> Result<(), Fault> {
+    fn send(&mut self, call: Call) -> Result<(), UserError> {
         let line = serde_json::to_vec(&Request { v: VERSION, call });
-        let mut line = line.map_err(|error| Fault::failed("the request cannot be written").why(error))?;
+        let mut line = line.map_err(|error| UserError::failed("cannot serialize the request").why(error))?;
         line.push(b'\n');
-        // It may hold secrets of a configuration.
+        // The request may contain configuration secrets.
         let line = Secret::from(line);
-        self.stream.get_mut().write_all(line.as_bytes()).map_err(|error| self.broken(&error))
+        self.stream.get_mut().write_all(line.as_bytes()).map_err(|error| self.connection_error(&error))
     }
 
-    fn receive(&mut self, deadline: Option<Instant>) -> Result<ReplyBody, Fault> {
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<ReplyBody, UserError> {
         let mut line = Vec::new();
         loop {
             let left = match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
-                Some(Duration::ZERO) => return Err(late()),
+                Some(Duration::ZERO) => return Err(timeout_error()),
                 left => left,
             };
-            self.stream.get_ref().set_read_timeout(left).map_err(|error| self.broken(&error))?;
+            self.stream.get_ref().set_read_timeout(left).map_err(|error| self.connection_error(&error))?;
             let room = (REPLY_LEN_MAX - line.len()) as u64;
             match (&mut self.stream).take(room).read_until(b'\n', &mut line) {
-                Ok(0) if room == 0 => return Err(Fault::failed("the daemon's answer is too long")),
-                Ok(0) => return Err(self.broken(&io::ErrorKind::UnexpectedEof.into())),
+                Ok(0) if room == 0 => return Err(UserError::failed("the daemon's reply is too long")),
+                Ok(0) => return Err(self.connection_error(&io::ErrorKind::UnexpectedEof.into())),
                 Ok(_) if line.last() == Some(&b'\n') => break,
                 Ok(_) => {}
-                // What came before the timeout is in `line` already.
+                // Bytes received before the timeout are already in `line`.
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                 }
-                Err(error) => return Err(self.broken(&error)),
+                Err(error) => return Err(self.connection_error(&error)),
             }
         }
-        let reply: Reply = serde_json::from_slice(&line).map_err(|error| self.other_release(&error))?;
+        let reply: Reply = serde_json::from_slice(&line).map_err(|error| self.decode_error(&error))?;
         Ok(reply.body)
     }
 
-    fn broken(&self, error: &io::Error) -> Fault {
-        let fault =
-            Fault::new(Exit::Unreachable, format!("the daemon on {} has hung up", self.path.display()));
+    fn connection_error(&self, error: &io::Error) -> UserError {
+        let user_error = UserError::new(
+            Exit::Unreachable,
+            format!("the daemon on {} closed the connection", self.path.display()),
+        );
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe => {
-                fault.why("it stopped while it was asked")
+                user_error.why("it stopped while handling the request")
             }
-            _ => fault.why(error),
+            _ => user_error.why(error),
         }
-        .attempt("journalctl -u pontoon -n 20")
+        .hint("journalctl -u pontoon -n 20")
     }
 
-    fn other_release(&self, error: &serde_json::Error) -> Fault {
-        Fault::failed("the daemon's answer is not understood")
-            .why(format!("the tool and the daemon are of different releases? ({error})"))
-            .attempt("systemctl restart pontoon   (so that the installed release runs)")
+    fn decode_error(&self, error: &serde_json::Error) -> UserError {
+        UserError::failed("cannot parse the daemon's reply")
+            .why(format!("the CLI and the daemon may be different releases ({error})"))
+            .hint("systemctl restart pontoon   (to run the installed release)")
     }
 }
 
-fn late() -> Fault {
-    Fault::timed_out("the daemon has not answered in time")
-        .why("what was asked for may still be done")
-        .attempt("pontoon status")
-        .attempt("a longer --timeout")
+fn timeout_error() -> UserError {
+    UserError::timed_out("the daemon did not reply in time")
+        .why("the command may still take effect")
+        .hint("pontoon status")
+        .hint("a longer --timeout")
 }
 
-fn unreachable(path: &Path, error: &io::Error) -> Fault {
-    let fault = |why: &str| {
-        Fault::new(Exit::Unreachable, format!("cannot reach pontoon on {}: {why}", path.display()))
+fn unreachable_error(path: &Path, error: &io::Error) -> UserError {
+    let user_error = |why: &str| {
+        UserError::new(Exit::Unreachable, format!("cannot reach pontoon on {}: {why}", path.display()))
     };
     match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => fault("not running")
-            .attempt("sudo systemctl start pontoon")
-            .attempt("pontoon run --config node.toml")
-            .attempt("name its socket with --socket or PONTOON_SOCKET, if it is another one"),
-        io::ErrorKind::PermissionDenied => {
-            fault("permission denied").why("the socket is for root and its group").attempt("sudo pontoon …")
-        }
-        _ => fault(&error.to_string()),
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => user_error("not running")
+            .hint("sudo systemctl start pontoon")
+            .hint("pontoon run --config node.toml")
+            .hint("set --socket or PONTOON_SOCKET if the daemon uses another socket"),
+        io::ErrorKind::PermissionDenied => user_error("permission denied")
+            .why("only root and the socket's group have access")
+            .hint("sudo pontoon …"),
+        _ => user_error(&error.to_string()),
     }
 }

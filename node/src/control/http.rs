@@ -1,7 +1,7 @@
-//! The HTTP server: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors, `/` for people.
+//! The HTTP server: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors, and a status page at `/`.
 //!
-//! Read-only, and on loopback unless the administrator says otherwise. `/healthz` fails (503) while a critical health
-//! code is raised; `/readyz` fails until the node can be sent traffic, and says why.
+//! It is read-only and listens on loopback by default. `/healthz` fails (503) while a critical health code is raised.
+//! `/readyz` fails, with a reason, until the node can receive traffic.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::error::StartError;
 use crate::observe::{Observe, rfc3339};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Events on the status page.
+/// Number of events on the status page.
 const EVENTS_SHOWN: usize = 20;
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct Http {
     listener: TcpListener,
 }
 
-struct Site<B> {
+struct HttpState<B> {
     observe: Observe,
     backend: Arc<B>,
 }
@@ -41,14 +41,14 @@ impl Http {
         Ok(Http { listener })
     }
 
-    /// Where it listens; of use when port 0 was asked for.
+    /// Returns the bound address, which is useful after binding port 0.
     pub fn address(&self) -> Option<SocketAddr> {
         self.listener.local_addr().ok()
     }
 
     /// Serves until the future is dropped.
     pub async fn serve<B: Backend>(self, observe: Observe, backend: Arc<B>) {
-        let site = Arc::new(Site { observe: observe.clone(), backend });
+        let site = Arc::new(HttpState { observe: observe.clone(), backend });
         let router = Router::new()
             .route("/metrics", get(metrics::<B>))
             .route("/healthz", get(healthz::<B>))
@@ -59,14 +59,14 @@ impl Http {
     }
 }
 
-async fn metrics<B: Backend>(State(site): State<Arc<Site<B>>>) -> Response {
+async fn metrics<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> Response {
     match site.observe.metrics().encode() {
         Ok(text) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-async fn healthz<B: Backend>(State(site): State<Arc<Site<B>>>) -> (StatusCode, String) {
+async fn healthz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCode, String) {
     let health = site.observe.health();
     let critical = health.iter().any(|health| health.severity == Severity::Critical);
     let code = if critical { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
@@ -77,17 +77,17 @@ async fn healthz<B: Backend>(State(site): State<Arc<Site<B>>>) -> (StatusCode, S
     (code, text)
 }
 
-async fn readyz<B: Backend>(State(site): State<Arc<Site<B>>>) -> (StatusCode, String) {
+async fn readyz<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> (StatusCode, String) {
     match site.backend.ready().await {
         Ready::Yes => (StatusCode::OK, "ready\n".to_owned()),
         Ready::No(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }
 }
 
-async fn page<B: Backend>(State(site): State<Arc<Site<B>>>) -> Response {
+async fn page<B: Backend>(State(site): State<Arc<HttpState<B>>>) -> Response {
     let status = match site.backend.status().await {
         Ok(status) => status,
-        Err(fault) => return (StatusCode::SERVICE_UNAVAILABLE, fault.what).into_response(),
+        Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.what).into_response(),
     };
     let past = site.backend.events().past();
     let events: Vec<String> = past
@@ -99,14 +99,14 @@ async fn page<B: Backend>(State(site): State<Arc<Site<B>>>) -> Response {
     Html(render(&status, &events)).into_response()
 }
 
-/// The page: no script, no request to anywhere.
+/// Renders the status page, which has no scripts or external resources.
 fn render(status: &api::Status, events: &[String]) -> String {
     let mut rows = String::new();
     for node in &status.nodes {
         let cells = [
             node.name.clone(),
-            crate::api::word(&node.role),
-            crate::api::word(&node.state),
+            crate::api::variant_name(&node.role),
+            crate::api::variant_name(&node.state),
             node.segments.to_string(),
             node.ike_sas.to_string(),
             node.child_sas.to_string(),
@@ -134,12 +134,12 @@ fn render(status: &api::Status, events: &[String]) -> String {
          table{{border-collapse:collapse}}td,th{{padding:.2em 1em .2em 0;text-align:left}}\
          .critical b{{color:#b00}}.warning b{{color:#a60}}pre{{font-size:13px;white-space:pre-wrap}}</style>\n\
          <h1>{}</h1>\n<p>cluster {title}, seen by {}; configuration revision {}</p>\n\
-         <table><tr><th>node<th>role<th>state<th>segments<th>IKE SAs<th>child SAs<th>applied</tr>\n{rows}</table>\n\
+         <table><tr><th>node<th>role<th>state<th>segments<th>IKE SAs<th>Child SAs<th>applied</tr>\n{rows}</table>\n\
          <h2>Health</h2>\n<ul>\n{}</ul>\n<h2>Events</h2>\n<pre>{}</pre>\n</html>\n",
         escaped(&crate::api::headline(status)),
         escaped(&status.node),
         status.config_revision,
-        if health.is_empty() { "<li>all is well</li>\n".to_owned() } else { health },
+        if health.is_empty() { "<li>ok</li>\n".to_owned() } else { health },
         escaped(&events.join("\n")),
     )
 }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_four_pages() {
+    async fn all_endpoints_respond() {
         let fake = Fake::default();
         let observe = fake.observe.clone();
         let http = Http::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
@@ -182,8 +182,11 @@ mod tests {
 
         assert!(get(address, "/healthz").await.starts_with("HTTP/1.1 200"));
         observe.raise(HealthCode::NoQuorum, "1 of 3 voters up");
-        let sick = get(address, "/healthz").await;
-        assert!(sick.starts_with("HTTP/1.1 503") && sick.contains("critical no-quorum: 1 of 3 voters up"));
+        let unhealthy = get(address, "/healthz").await;
+        assert!(
+            unhealthy.starts_with("HTTP/1.1 503")
+                && unhealthy.contains("critical no-quorum: 1 of 3 voters up")
+        );
         assert!(get(address, "/metrics").await.contains("pontoon_health{code=\"no-quorum\"} 1"));
 
         assert!(get(address, "/readyz").await.starts_with("HTTP/1.1 200"));

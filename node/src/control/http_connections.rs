@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::observe::Observe;
 use crate::runtime::accept::accept;
 
-/// Connections that are served at a time.
+/// Maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 64;
 /// A connection is not evicted before this age, so that a burst of requests queues instead of failing.
 const EVICTION_AGE: Duration = Duration::from_millis(100);
@@ -25,7 +25,7 @@ const EVICTION_AGE: Duration = Duration::from_millis(100);
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the whole exchange, including a client that reads slowly.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of a request header.
+/// Maximum size of a request header in bytes.
 const HEADER_LEN_MAX: usize = 64 << 10;
 
 /// Serves until the future is dropped, which closes all connections.

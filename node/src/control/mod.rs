@@ -1,12 +1,12 @@
-//! The local API: what `pontoon` the tool asks of `pontoon` the daemon, over a unix socket.
+//! The local control API between the `pontoon` CLI and the daemon, over a unix socket.
 //!
 //! ```text
-//!   cli ──> client ──(one JSON object a line)──> server ──> Backend (the daemon's actors)
+//!   cli ──> client ──(one JSON object per line)──> server ──> Backend (the daemon's actors)
 //! ```
 //!
-//! `api` holds the documents, which are also what `-o json` prints; `wire` frames them; `server` and `client` speak.
-//! The server never trusts a line: size, number and time are bounded, and what it cannot read is answered with a
-//! `Fault`, not dropped.
+//! The top-level `api` module defines the documents, which `-o json` also prints. `wire` frames them, and `server` and
+//! `client` are the endpoints. The server does not trust its input: request size, connection count and time are
+//! bounded, and a malformed request is answered with a `UserError` rather than dropped.
 
 mod backend;
 mod client;
@@ -18,8 +18,8 @@ mod server;
 pub(crate) mod tests;
 pub mod wire;
 
-pub use backend::{Answer, Backend, ConfigSource, Ready};
+pub use backend::{Backend, ConfigSource, ControlResult, Ready};
 pub use client::Client;
 pub use http::Http;
-pub use server::{Server, answer, not_running};
+pub use server::{Server, ensure_not_running, execute_call};
 pub use wire::Call;

@@ -9,15 +9,15 @@ use ipsec::policy::Gateway;
 
 use crate::config::source::RESTRICTIONS_MARKER;
 use crate::config::{GatewaySource, examine};
-use crate::control::{Answer, Backend};
-use crate::error::{Exit, Fault};
+use crate::control::{Backend, ControlResult};
+use crate::error::{Exit, UserError};
 
 /// The members that are not known to reject restrictions and to read `ignore_attributes`, by name.
 #[derive(Debug, Default)]
 pub struct Support {
-    /// They run an earlier release.
+    /// Members that run an earlier release.
     pub outdated: Vec<String>,
-    /// They did not respond, so their release is unknown.
+    /// Members that did not respond, so their release is unknown.
     pub silent: Vec<String>,
 }
 
@@ -28,36 +28,36 @@ pub fn mark(source: &mut GatewaySource) {
     }
 }
 
-/// What the administrator must know before `next` replaces the current revision.
+/// Returns the notices for the administrator before `next` replaces the current revision.
 ///
 /// Fails if `next` uses `ignore_attributes` while a member may run a release that cannot read that key.
-pub async fn review<B: Backend>(backend: &B, next: &GatewaySource) -> Answer<Vec<String>> {
+pub async fn review<B: Backend>(backend: &B, next: &GatewaySource) -> ControlResult<Vec<String>> {
     let Some(gateway) = examine(next, 0).0.filter(|gateway| !gateway.radius.is_empty()) else {
         return Ok(Vec::new());
     };
     let current = match backend.config_source(None).await {
         Ok(current) => examine(&current.source, 0).0.unwrap_or_default(),
-        Err(fault) if fault.exit == Exit::NotFound => Gateway::default(),
-        Err(fault) => return Err(fault),
+        Err(error) if error.exit == Exit::NotFound => Gateway::default(),
+        Err(error) => return Err(error),
     };
     notices(&current, &gateway, &backend.restriction_support().await?)
 }
 
-fn notices(current: &Gateway, next: &Gateway, support: &Support) -> Answer<Vec<String>> {
+fn notices(current: &Gateway, next: &Gateway, support: &Support) -> ControlResult<Vec<String>> {
     let ignores = |gateway: &Gateway| gateway.radius.iter().any(|it| !it.restrictions.ignored.is_empty());
     let (outdated, silent) = (support.outdated.join(", "), support.silent.join(", "));
     let refusal =
-        Fault::failed("ignore_attributes needs the current release on every node; nothing was changed");
+        UserError::failed("ignore_attributes needs the current release on every node; nothing was changed");
     if ignores(next) && !outdated.is_empty() {
         return Err(refusal
             .why(format!("the release on {outdated} cannot read a configuration with this key"))
-            .attempt(format!("upgrade {outdated}, then apply the file again")));
+            .hint(format!("upgrade {outdated}, then apply the file again")));
     }
     // Once the key is in force, a node that is down does not block further changes.
     if ignores(next) && !ignores(current) && !silent.is_empty() {
         return Err(refusal
             .why(format!("no response from {silent}, so the release there is unknown"))
-            .attempt(format!("start or remove {silent}, then apply the file again")));
+            .hint(format!("start or remove {silent}, then apply the file again")));
     }
     if warns_only(next) {
         let notice = "this revision was stored by an earlier release: users with RADIUS restrictions that the \
@@ -77,7 +77,7 @@ fn notices(current: &Gateway, next: &Gateway, support: &Support) -> Answer<Vec<S
     Ok(notices)
 }
 
-/// Whether `gateway` admits users whose restrictions it does not enforce.
+/// Returns whether `gateway` admits users whose restrictions it does not enforce.
 pub fn warns_only(gateway: &Gateway) -> bool {
     gateway.radius.iter().any(|radius| radius.restrictions.warn_only)
 }

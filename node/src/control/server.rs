@@ -1,8 +1,8 @@
 //! The control server: a unix socket that root and the socket's group may use.
 //!
-//! A request is one line of bounded length; what cannot be read is answered with a fault, and a line that is too long
-//! ends the connection. Connections are bounded too: one more is told so. A hang-up ends `wait` and `events`; a change
-//! that has begun is carried through, since its proposal may be in the log already.
+//! A request is one line of bounded length. A malformed request gets an error reply, and an overlong line closes the
+//! connection. Connections beyond the limit also get an error. A disconnect cancels `wait` and `events`, but a change
+//! that has started runs to completion, since its proposal may already be in the log.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -19,26 +19,26 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::backend::{Answer, Backend};
+use super::backend::{Backend, ControlResult};
 use super::wire::{Call, REQUEST_LEN_MAX, ReplyBody, Request, VERSION};
 use crate::api;
 use crate::config::{GatewaySource, examine};
 use crate::control::radius_restrictions;
-use crate::error::{Exit, Fault, StartError};
+use crate::error::{Exit, StartError, UserError};
 use crate::observe::systemd;
 use crate::runtime::accept::accept;
 
-/// Connections at a time; followers of events hold theirs.
+/// Maximum number of concurrent connections, including those that follow events.
 const CONNECTIONS_MAX: usize = 64;
-/// A connection that asks nothing for this long is closed.
-const IDLE: Duration = Duration::from_secs(60);
-/// A reader that takes nothing for this long is given up.
-const WRITE: Duration = Duration::from_secs(10);
-/// The longest that one `wait` waits; the tool asks again where the user wants more.
+/// A connection that sends no request for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A connection whose reply cannot be written within this time is closed.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum duration of one `wait`, `drain` or `leave` call.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// How long `config show` waits for the word of a majority.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
+/// Time that `config show` waits for confirmation by a majority.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Server {
@@ -47,15 +47,15 @@ pub struct Server {
 }
 
 impl Server {
-    /// Takes the socket. One that a dead daemon left is replaced, one that is answered is left alone.
+    /// Binds the socket. Replaces a stale socket file, but fails if a daemon is listening on it.
     pub fn bind(path: &Path) -> Result<Server, StartError> {
-        let fail = |source| StartError::file(path, "make the control socket", source);
-        not_running(path)?;
+        let fail = |source| StartError::file(path, "create the control socket", source);
+        ensure_not_running(path)?;
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)
-                .map_err(|source| StartError::file(parent, "make the directory", source))?;
+                .map_err(|source| StartError::file(parent, "create the directory", source))?;
         }
-        // Made under another name, so that nobody can connect before its mode is right.
+        // Bind under a temporary name, so that no client can connect before the mode is set.
         let fresh = path.with_extension(format!("{}.new", std::process::id()));
         remove(&fresh).map_err(fail)?;
         let listener = UnixListener::bind(&fresh).map_err(fail)?;
@@ -64,26 +64,27 @@ impl Server {
         Ok(Server { listener, path: path.to_owned() })
     }
 
-    /// Serves until the future is dropped. From here on the node can be asked, which is what systemd calls ready.
+    /// Serves until the future is dropped. Notifies systemd of readiness, since the node now accepts commands.
     pub async fn serve<B: Backend>(self, backend: Arc<B>) {
         systemd::notify("READY=1");
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
             let (stream, _) = accept("control socket", || self.listener.accept()).await;
             let backend = backend.clone();
-            match places.clone().try_acquire_owned() {
-                Ok(place) => {
+            match permits.clone().try_acquire_owned() {
+                Ok(permit) => {
                     tokio::spawn(async move {
-                        converse(stream, &*backend).await;
-                        drop(place);
+                        serve_connection(stream, &*backend).await;
+                        drop(permit);
                     });
                 }
                 Err(_) => {
                     // Not in a task, so that refused connections cannot pile up. One line fits a new socket's buffer.
-                    let fault = Fault::failed(format!("more than {CONNECTIONS_MAX} commands at a time"))
-                        .attempt("end some of `pontoon events -f`, and try again");
+                    let user_error =
+                        UserError::failed(format!("more than {CONNECTIONS_MAX} concurrent commands"))
+                            .hint("stop some `pontoon events -f` processes and retry");
                     let (_, mut write) = stream.into_split();
-                    let _ = send(&mut write, ReplyBody::Fault(fault)).await;
+                    let _ = send(&mut write, ReplyBody::Fault(user_error)).await;
                 }
             }
         }
@@ -92,27 +93,27 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may be gone with its directory already.
+        // The socket may already have been removed with its directory.
         let _ = remove(&self.path);
     }
 }
 
-/// Fails when a daemon answers on the socket.
-pub fn not_running(path: &Path) -> Result<(), StartError> {
+/// Fails if a daemon is listening on the socket.
+pub fn ensure_not_running(path: &Path) -> Result<(), StartError> {
     match std::os::unix::net::UnixStream::connect(path) {
         Ok(_) => Err(StartError::AlreadyRunning { socket: path.to_owned() }),
         Err(_) => Ok(()),
     }
 }
 
-async fn converse<B: Backend>(stream: UnixStream, backend: &B) {
+async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     loop {
-        let line = match timeout(IDLE, read_line(&mut read)).await {
+        let line = match timeout(IDLE_TIMEOUT, read_line(&mut read)).await {
             Ok(Ok(Some(line))) => line,
-            Ok(Err(fault)) => {
-                let _ = send(&mut write, ReplyBody::Fault(fault)).await;
+            Ok(Err(user_error)) => {
+                let _ = send(&mut write, ReplyBody::Fault(user_error)).await;
                 return;
             }
             Ok(Ok(None)) | Err(_) => return,
@@ -121,22 +122,22 @@ async fn converse<B: Backend>(stream: UnixStream, backend: &B) {
             Ok(Call::Events { follow }) => events(backend, follow, &mut read, &mut write).await,
             Ok(call @ Call::Wait { .. }) => {
                 tokio::select! {
-                    answer = answer(backend, call) => send_answer(&mut write, answer).await,
-                    () = hung_up(&mut read) => return,
+                    answer = execute_call(backend, call) => send_result(&mut write, answer).await,
+                    () = wait_for_disconnect(&mut read) => return,
                 }
             }
             Ok(call @ Call::Leave { .. }) => {
-                let answer = answer(backend, call).await;
+                let answer = execute_call(backend, call).await;
                 let left = answer.as_ref().is_ok_and(|left| !left["cluster"].is_null());
-                let sent = send_answer(&mut write, answer).await;
-                // Afterwards nobody is here to tell it.
+                let sent = send_result(&mut write, answer).await;
+                // Restart only after replying, because the restart closes this connection.
                 if left {
-                    backend.begin_anew();
+                    backend.restart_after_leave();
                 }
                 sent
             }
-            Ok(call) => send_answer(&mut write, answer(backend, call).await).await,
-            Err(fault) => send(&mut write, ReplyBody::Fault(fault)).await,
+            Ok(call) => send_result(&mut write, execute_call(backend, call).await).await,
+            Err(user_error) => send(&mut write, ReplyBody::Fault(user_error)).await,
         };
         if done.is_err() {
             return;
@@ -144,8 +145,9 @@ async fn converse<B: Backend>(stream: UnixStream, backend: &B) {
     }
 }
 
-/// A line without its end; `None` at the end of the stream. It may hold a configuration, so it is wiped after use.
-async fn read_line(read: &mut BufReader<OwnedReadHalf>) -> Result<Option<Secret>, Fault> {
+/// Reads a line without its newline, or `None` at the end of the stream. It may contain secrets, so it is wiped on
+/// drop.
+async fn read_line(read: &mut BufReader<OwnedReadHalf>) -> Result<Option<Secret>, UserError> {
     let mut line = Vec::new();
     loop {
         let Ok(chunk) = read.fill_buf().await else { return Ok(None) };
@@ -155,7 +157,7 @@ async fn read_line(read: &mut BufReader<OwnedReadHalf>) -> Result<Option<Secret>
         let end = chunk.iter().position(|octet| *octet == b'\n');
         let take = end.unwrap_or(chunk.len());
         if line.len() + take > REQUEST_LEN_MAX {
-            return Err(Fault::usage(format!("a request of more than {REQUEST_LEN_MAX} octets is refused")));
+            return Err(UserError::usage(format!("the request exceeds {REQUEST_LEN_MAX} bytes")));
         }
         line.extend_from_slice(&chunk[..take]);
         read.consume(take + usize::from(end.is_some()));
@@ -165,40 +167,40 @@ async fn read_line(read: &mut BufReader<OwnedReadHalf>) -> Result<Option<Secret>
     }
 }
 
-fn parse(line: &Secret) -> Result<Call, Fault> {
+fn parse(line: &Secret) -> Result<Call, UserError> {
     #[derive(serde::Deserialize)]
     struct Envelope {
         v: u32,
     }
     let envelope: Envelope = serde_json::from_slice(line.as_bytes()).map_err(|error| {
-        Fault::usage("the request is no JSON object with a version").why(without_values(&error))
+        UserError::usage("the request is not a JSON object with a version").why(without_values(&error))
     })?;
     if envelope.v != VERSION {
-        return Err(Fault::usage(format!(
-            "the daemon speaks version {VERSION} of the control protocol, not {}",
+        return Err(UserError::usage(format!(
+            "the daemon uses version {VERSION} of the control protocol, not {}",
             envelope.v
         ))
-        .why("the tool and the daemon are of different releases")
-        .attempt("systemctl restart pontoon   (so that the installed release runs)"));
+        .why("the CLI and the daemon are different releases")
+        .hint("systemctl restart pontoon   (to run the installed release)"));
     }
     serde_json::from_slice::<Request>(line.as_bytes())
         .map(|request| request.call)
-        .map_err(|error| Fault::usage("the request is not understood").why(without_values(&error)))
+        .map_err(|error| UserError::usage("invalid request").why(without_values(&error)))
 }
 
-/// Where it went wrong, without what stood there: that may be a secret.
+/// Describes a JSON error by kind and position, without the input, which may be a secret.
 fn without_values(error: &serde_json::Error) -> String {
     let kind = match error.classify() {
-        serde_json::error::Category::Syntax => "it is no JSON",
-        serde_json::error::Category::Eof => "it ends too early",
-        serde_json::error::Category::Data => "a field is unknown, missing, or of another type",
-        serde_json::error::Category::Io => "it cannot be read",
+        serde_json::error::Category::Syntax => "invalid JSON",
+        serde_json::error::Category::Eof => "unexpected end of input",
+        serde_json::error::Category::Data => "a field is unknown, missing or of the wrong type",
+        serde_json::error::Category::Io => "read error",
     };
-    format!("{kind}, at octet {}", error.column())
+    format!("{kind}, at byte {}", error.column())
 }
 
-/// The document that a call is answered with.
-pub async fn answer<B: Backend>(backend: &B, call: Call) -> Answer<Value> {
+/// Executes a call and returns the reply document.
+pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<Value> {
     match call {
         Call::Status => value(backend.status().await),
         Call::Members => value(backend.members().await),
@@ -240,11 +242,11 @@ pub async fn answer<B: Backend>(backend: &B, call: Call) -> Answer<Value> {
     }
 }
 
-async fn config_show<B: Backend>(backend: &B, revision: Option<u64>) -> Answer<api::ConfigShown> {
+async fn config_show<B: Backend>(backend: &B, revision: Option<u64>) -> ControlResult<api::ConfigShown> {
     let key = backend.fingerprint_key();
     let timing = backend.timing();
-    // Who looks for what is wrong with a cluster wants an answer from a minority, too.
-    let confirmed = matches!(timeout(CONFIRMED_WITHIN, backend.catch_up()).await, Ok(Ok(())));
+    // Reply even without a quorum, so that a node in the minority can still be diagnosed.
+    let confirmed = matches!(timeout(CONFIRM_TIMEOUT, backend.catch_up()).await, Ok(Ok(())));
     match backend.config_source(revision).await {
         Ok(found) => Ok(api::ConfigShown {
             current: Some(found.about),
@@ -253,14 +255,14 @@ async fn config_show<B: Backend>(backend: &B, revision: Option<u64>) -> Answer<a
             files: found.source.files_shown(&key),
             timing,
         }),
-        Err(fault) if revision.is_none() && fault.exit == Exit::NotFound => {
+        Err(user_error) if revision.is_none() && user_error.exit == Exit::NotFound => {
             Ok(api::ConfigShown { current: None, confirmed, toml: String::new(), files: Vec::new(), timing })
         }
-        Err(fault) => Err(fault),
+        Err(user_error) => Err(user_error),
     }
 }
 
-async fn config_diff<B: Backend>(backend: &B, newer: GatewaySource) -> Answer<api::ConfigDiff> {
+async fn config_diff<B: Backend>(backend: &B, newer: GatewaySource) -> ControlResult<api::ConfigDiff> {
     let (revision, changes) = compare(backend, &newer).await?;
     let api::ConfigPreview { impact, conflicts } = backend.config_preview(newer).await?;
     Ok(api::ConfigDiff { revision, changes, impact: Some(impact), conflicts })
@@ -271,20 +273,20 @@ async fn config_apply<B: Backend>(
     mut source: GatewaySource,
     comment: Option<String>,
     if_revision: Option<u64>,
-) -> Answer<api::ConfigApplied> {
-    // The tool has checked it too; a daemon takes nobody's word for what it replicates.
+) -> ControlResult<api::ConfigApplied> {
+    // The CLI has already validated the source, but the daemon does not trust clients with what it replicates.
     let (gateway, diagnostics) = examine(&source, 0);
     if gateway.is_none() {
-        return Err(crate::config::refusal(&diagnostics));
+        return Err(crate::config::rejection_error(&diagnostics));
     }
     backend.catch_up().await?;
     let (previous, changes) = compare(backend, &source).await?;
     if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
-        return Err(Fault::failed(format!(
-            "revision {previous} is in force, not {wanted}; nothing was changed"
+        return Err(UserError::failed(format!(
+            "the current revision is {previous}, not {wanted}; nothing was changed"
         ))
-        .why("somebody has applied another configuration meanwhile")
-        .attempt("pontoon config diff FILE"));
+        .why("another configuration was applied in the meantime")
+        .hint("pontoon config diff FILE"));
     }
     radius_restrictions::mark(&mut source);
     let notices = radius_restrictions::review(backend, &source).await?;
@@ -293,7 +295,7 @@ async fn config_apply<B: Backend>(
     Ok(api::ConfigApplied { revision, previous, notices, changes, impact })
 }
 
-async fn config_rollback<B: Backend>(backend: &B, revision: u64) -> Answer<api::ConfigApplied> {
+async fn config_rollback<B: Backend>(backend: &B, revision: u64) -> ControlResult<api::ConfigApplied> {
     backend.catch_up().await?;
     let target = backend.config_source(Some(revision)).await?;
     let (previous, changes) = compare(backend, &target.source).await?;
@@ -303,45 +305,55 @@ async fn config_rollback<B: Backend>(backend: &B, revision: u64) -> Answer<api::
     Ok(api::ConfigApplied { revision, previous, notices, changes, impact })
 }
 
-/// The impact of `source`, unless a live node cannot enforce it.
-async fn enforceable<B: Backend>(backend: &B, source: GatewaySource) -> Answer<api::ConfigImpact> {
+/// Returns the impact of `source`, or an error if a live node cannot enforce it.
+async fn enforceable<B: Backend>(backend: &B, source: GatewaySource) -> ControlResult<api::ConfigImpact> {
     let api::ConfigPreview { impact, conflicts } = backend.config_preview(source).await?;
     if conflicts.is_empty() {
         return Ok(impact);
     }
-    Err(Fault::usage("the configuration cannot be enforced; nothing was changed").why(conflicts.join("\n")))
+    Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
+        .why(conflicts.join("\n")))
 }
 
-/// The revision in force, and what would change.
-async fn compare<B: Backend>(backend: &B, newer: &GatewaySource) -> Answer<(u64, Vec<api::ConfigChange>)> {
+/// Returns the current revision and the changes from it to `newer`.
+async fn compare<B: Backend>(
+    backend: &B,
+    newer: &GatewaySource,
+) -> ControlResult<(u64, Vec<api::ConfigChange>)> {
     let key = backend.fingerprint_key();
     match backend.config_source(None).await {
         Ok(current) => Ok((current.about.revision, current.source.diff(newer, &key))),
-        Err(fault) if fault.exit == Exit::NotFound => Ok((0, GatewaySource::default().diff(newer, &key))),
-        Err(fault) => Err(fault),
+        Err(user_error) if user_error.exit == Exit::NotFound => {
+            Ok((0, GatewaySource::default().diff(newer, &key)))
+        }
+        Err(user_error) => Err(user_error),
     }
 }
 
-async fn wait<B: Backend>(backend: &B, condition: api::Condition, timeout_ms: u64) -> Answer<api::Waited> {
-    let begun = Instant::now();
+async fn wait<B: Backend>(
+    backend: &B,
+    condition: api::Condition,
+    timeout_ms: u64,
+) -> ControlResult<api::Waited> {
+    let started = Instant::now();
     match timeout(Duration::from_millis(timeout_ms).min(WAIT_MAX), backend.wait(condition)).await {
         Ok(result) => {
             result?;
-            let waited_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let waited_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             Ok(api::Waited { condition, waited_ms })
         }
         Err(_) => {
-            let fault = Fault::timed_out(format!("not {} yet", condition.name()));
+            let user_error = UserError::timed_out(format!("not {} yet", condition.name()));
             Err(match backend.ready().await {
-                super::Ready::No(reason) if condition == api::Condition::Ready => fault.why(reason),
-                _ => fault,
+                super::Ready::No(reason) if condition == api::Condition::Ready => user_error.why(reason),
+                _ => user_error,
             }
-            .attempt("pontoon status"))
+            .hint("pontoon status"))
         }
     }
 }
 
-/// The past, then, if asked, what comes, until either side hangs up.
+/// Sends past events and, with `follow`, new ones until either side disconnects.
 async fn events<B: Backend>(
     backend: &B,
     follow: bool,
@@ -358,38 +370,39 @@ async fn events<B: Backend>(
     loop {
         let next = tokio::select! {
             next = follower.next() => next,
-            () = hung_up(read) => return Err(io::ErrorKind::BrokenPipe.into()),
+            () = wait_for_disconnect(read) => return Err(io::ErrorKind::BrokenPipe.into()),
         };
         match next {
             Some(Ok(stamped)) => send(write, ReplyBody::Event(stamped.to_json())).await?,
             Some(Err(lost)) => {
-                let fault =
-                    Fault::failed(format!("{lost} events came faster than they were read, and are lost"));
-                return send(write, ReplyBody::Fault(fault)).await;
+                let user_error = UserError::failed(format!(
+                    "{lost} events were lost because they were not read fast enough"
+                ));
+                return send(write, ReplyBody::Fault(user_error)).await;
             }
             None => return send(write, ReplyBody::Ok(Value::Null)).await,
         }
     }
 }
 
-/// Returns when the other side closes; octets that it sends meanwhile are left for later.
-async fn hung_up(read: &mut BufReader<OwnedReadHalf>) {
+/// Returns when the client disconnects. Bytes that it sends meanwhile stay buffered.
+async fn wait_for_disconnect(read: &mut BufReader<OwnedReadHalf>) {
     match read.fill_buf().await {
         Ok([]) | Err(_) => {}
         Ok(_) => std::future::pending().await,
     }
 }
 
-fn value<T: Serialize>(answer: Answer<T>) -> Answer<Value> {
-    serde_json::to_value(answer?).map_err(|error| Fault::failed("the answer cannot be written").why(error))
+fn value<T: Serialize>(answer: ControlResult<T>) -> ControlResult<Value> {
+    serde_json::to_value(answer?).map_err(|error| UserError::failed("cannot serialize the reply").why(error))
 }
 
-async fn send_answer(write: &mut OwnedWriteHalf, answer: Answer<Value>) -> io::Result<()> {
+async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Value>) -> io::Result<()> {
     send(write, answer.map_or_else(ReplyBody::Fault, ReplyBody::Ok)).await
 }
 
 async fn send(write: &mut OwnedWriteHalf, body: ReplyBody) -> io::Result<()> {
-    timeout(WRITE, write.write_all(&body.to_line()))
+    timeout(WRITE_TIMEOUT, write.write_all(&body.to_line()))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }

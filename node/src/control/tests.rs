@@ -1,4 +1,4 @@
-//! The server against a fake daemon: every call, and every way to misuse the socket.
+//! Tests of the control server against a fake daemon: every call, and misuse of the socket.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use crypto::Secret;
 use ipsec::types::{ChildSpi, Spi};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::backend::{Answer, Backend, Ready};
+use super::backend::{Backend, ControlResult, Ready};
 use super::wire::{Call, REQUEST_LEN_MAX};
 use super::{Client, Server};
 use crate::api;
@@ -17,10 +17,10 @@ use crate::api::Severity;
 use crate::config::{GatewaySource, Timing};
 use crate::control::ConfigSource;
 use crate::control::radius_restrictions::Support;
-use crate::error::{Exit, Fault, StartError};
+use crate::error::{Exit, StartError, UserError};
 use crate::observe::{Event, Events, Observe};
 
-/// A daemon with one node, one tunnel, and a memory for configurations.
+/// A fake daemon with one node, one tunnel and an in-memory configuration history.
 #[derive(Debug)]
 pub(crate) struct Fake {
     pub observe: Observe,
@@ -90,8 +90,8 @@ pub(crate) fn status() -> api::Status {
         health: vec![api::Health {
             code: "no-spare-node".into(),
             severity: Severity::Warning,
-            text: "the cluster has one voter: it survives no failure".into(),
-            fix: "add nodes: with three voters one may fail".into(),
+            text: "the cluster has one voter and tolerates no failure".into(),
+            fix: "add nodes: three voters tolerate one failure".into(),
         }],
     }
 }
@@ -168,19 +168,19 @@ pub(crate) fn segments() -> api::Segments {
 }
 
 impl Backend for Fake {
-    async fn status(&self) -> Answer<api::Status> {
+    async fn status(&self) -> ControlResult<api::Status> {
         Ok(status())
     }
 
-    async fn members(&self) -> Answer<api::Members> {
+    async fn members(&self) -> ControlResult<api::Members> {
         Ok(members())
     }
 
-    async fn segments(&self) -> Answer<api::Segments> {
+    async fn segments(&self) -> ControlResult<api::Segments> {
         Ok(segments())
     }
 
-    async fn sas(&self, peer: Option<String>) -> Answer<api::Sas> {
+    async fn sas(&self, peer: Option<String>) -> ControlResult<api::Sas> {
         let fits = |sa: &api::IkeSa| peer.as_ref().is_none_or(|peer| sa.peer_id.contains(peer));
         Ok(api::Sas { sas: vec![sa()].into_iter().filter(fits).collect() })
     }
@@ -189,23 +189,28 @@ impl Backend for Fake {
         self.observe.events()
     }
 
-    async fn init(&self, name: String) -> Answer<api::Initialized> {
+    async fn init(&self, name: String) -> ControlResult<api::Initialized> {
         match name.as_str() {
             "lyon" => Ok(api::Initialized { cluster: name, node: "edge-1".into(), id: 1, created: false }),
-            _ => Err(Fault::failed("this node is a member of the cluster \"lyon\" already")),
+            _ => Err(UserError::failed("this node is a member of the cluster \"lyon\" already")),
         }
     }
 
-    async fn create_token(&self, _: Duration, uses: u32, role: api::Vote) -> Answer<api::TokenCreated> {
+    async fn create_token(
+        &self,
+        _: Duration,
+        uses: u32,
+        role: api::Vote,
+    ) -> ControlResult<api::TokenCreated> {
         let (token, expires_at) = ("pt1.00.11.22.33".into(), "2026-01-01T00:00:00.000Z".into());
         Ok(api::TokenCreated { token, uses, role, expires_at, address: "198.18.0.11:7400".into() })
     }
 
-    async fn join(&self, _: String, _: String) -> Answer<api::Joined> {
+    async fn join(&self, _: String, _: String) -> ControlResult<api::Joined> {
         Ok(api::Joined { cluster: "lyon".into(), node: "edge-1".into(), id: 1, joined: false })
     }
 
-    async fn join_progress(&self) -> Answer<api::JoinProgress> {
+    async fn join_progress(&self) -> ControlResult<api::JoinProgress> {
         Ok(api::JoinProgress {
             applied: Some(9),
             vote: Some(api::Vote::Voter),
@@ -214,30 +219,30 @@ impl Backend for Fake {
         })
     }
 
-    async fn leave(&self, _: Duration, _: Vec<String>) -> Answer<api::Left> {
+    async fn leave(&self, _: Duration, _: Vec<String>) -> ControlResult<api::Left> {
         Ok(api::Left { node: "edge-1".into(), cluster: Some("lyon".into()), voters: 2, spare: 0 })
     }
 
-    fn begin_anew(&self) {}
+    fn restart_after_leave(&self) {}
 
-    async fn remove_member(&self, node: String, _: Vec<String>) -> Answer<api::Removed> {
-        Err(Fault::not_found(format!("there is no node {node}")))
+    async fn remove_member(&self, node: String, _: Vec<String>) -> ControlResult<api::Removed> {
+        Err(UserError::not_found(format!("there is no node {node}")))
     }
 
-    async fn catch_up(&self) -> Answer<()> {
+    async fn catch_up(&self) -> ControlResult<()> {
         Ok(())
     }
 
-    async fn config_source(&self, revision: Option<u64>) -> Answer<ConfigSource> {
+    async fn config_source(&self, revision: Option<u64>) -> ControlResult<ConfigSource> {
         let revisions = self.revisions.lock().unwrap();
         let found = match revision {
             None => revisions.last(),
             Some(wanted) => revisions.iter().find(|known| known.about.revision == wanted),
         };
-        found.cloned().ok_or_else(|| Fault::not_found("there is no such revision"))
+        found.cloned().ok_or_else(|| UserError::not_found("there is no such revision"))
     }
 
-    async fn config_preview(&self, _source: GatewaySource) -> Answer<api::ConfigPreview> {
+    async fn config_preview(&self, _source: GatewaySource) -> ControlResult<api::ConfigPreview> {
         Ok(api::ConfigPreview::default())
     }
 
@@ -246,15 +251,15 @@ impl Backend for Fake {
         source: GatewaySource,
         comment: Option<String>,
         _if_revision: Option<u64>,
-    ) -> Answer<api::ConfigRevision> {
+    ) -> ControlResult<api::ConfigRevision> {
         Ok(self.push(source, comment, None))
     }
 
-    async fn config_history(&self) -> Answer<Vec<api::ConfigRevision>> {
+    async fn config_history(&self) -> ControlResult<Vec<api::ConfigRevision>> {
         Ok(self.revisions.lock().unwrap().iter().rev().map(|known| known.about.clone()).collect())
     }
 
-    async fn config_rollback(&self, revision: u64) -> Answer<api::ConfigRevision> {
+    async fn config_rollback(&self, revision: u64) -> ControlResult<api::ConfigRevision> {
         let source = self.config_source(Some(revision)).await?.source;
         Ok(self.push(source, None, Some(revision)))
     }
@@ -264,51 +269,51 @@ impl Backend for Fake {
     }
 
     fn timing(&self) -> api::Timing {
-        Timing::LAN.shown()
+        Timing::LAN.to_api()
     }
 
-    async fn terminate(&self, spi: api::SaRef) -> Answer<api::Acted> {
+    async fn terminate(&self, spi: api::SaRef) -> ControlResult<api::SaActionResult> {
         let known = [api::SaRef::Ike(sa().spi_i), api::SaRef::Child(sa().children[0].spi_in)];
         if !known.contains(&spi) {
-            return Err(Fault::not_found(format!("there is no SA {spi}")).attempt("pontoon sas"));
+            return Err(UserError::not_found(format!("there is no SA {spi}")).hint("pontoon sas"));
         }
         let (connection, peer_id) = (sa().connection, sa().peer_id);
-        Ok(api::Acted { spi, connection, peer_id, owner: sa().owner, index: 918_240 })
+        Ok(api::SaActionResult { spi, connection, peer_id, owner: sa().owner, index: 918_240 })
     }
 
-    async fn rekey(&self, spi: api::SaRef) -> Answer<api::Acted> {
+    async fn rekey(&self, spi: api::SaRef) -> ControlResult<api::SaActionResult> {
         self.terminate(spi).await
     }
 
-    async fn initiate(&self, connection: String) -> Answer<api::Initiated> {
-        Err(Fault::not_found(format!("there is no connection {connection}")))
+    async fn initiate(&self, connection: String) -> ControlResult<api::Initiated> {
+        Err(UserError::not_found(format!("there is no connection {connection}")))
     }
 
-    async fn drain(&self, node: Option<String>, within: Duration) -> Answer<api::Drained> {
+    async fn drain(&self, node: Option<String>, within: Duration) -> ControlResult<api::Drained> {
         match node.as_deref() {
-            Some("edge-1") | None => Err(Fault::timed_out("edge-1 still owns 256 of 256 segments")
+            Some("edge-1") | None => Err(UserError::timed_out("edge-1 still owns 256 of 256 segments")
                 .why(format!("{} ms are over", within.as_millis()))),
-            Some(other) => Err(Fault::not_found(format!("there is no node {other}"))),
+            Some(other) => Err(UserError::not_found(format!("there is no node {other}"))),
         }
     }
 
-    async fn upgrade(&self) -> Answer<api::Upgraded> {
+    async fn upgrade(&self) -> ControlResult<api::Upgraded> {
         Ok(api::Upgraded { from: 1, to: 2 })
     }
 
-    async fn undrain(&self, node: Option<String>) -> Answer<api::Undrained> {
+    async fn undrain(&self, node: Option<String>) -> ControlResult<api::Undrained> {
         Ok(api::Undrained { node: node.unwrap_or_else(|| "edge-1".into()), drained: true })
     }
 
-    async fn move_segment(&self, segment: u8, to: String) -> Answer<api::MovedSegment> {
+    async fn move_segment(&self, segment: u8, to: String) -> ControlResult<api::MovedSegment> {
         Ok(api::MovedSegment { segment, from: Some("edge-1".into()), to, took_ms: 12 })
     }
 
-    async fn restriction_support(&self) -> Answer<Support> {
+    async fn restriction_support(&self) -> ControlResult<Support> {
         Ok(Default::default())
     }
 
-    async fn wait(&self, condition: api::Condition) -> Answer<()> {
+    async fn wait(&self, condition: api::Condition) -> ControlResult<()> {
         match condition {
             api::Condition::Quorum => Ok(()),
             _ => std::future::pending().await,
@@ -320,7 +325,7 @@ impl Backend for Fake {
     }
 }
 
-/// A fake daemon that serves on a socket of its own.
+/// A fake daemon serving on a temporary socket.
 struct Daemon {
     _dir: tempfile::TempDir,
     path: PathBuf,
@@ -337,20 +342,23 @@ impl Daemon {
         Daemon { _dir: dir, path, backend, server }
     }
 
-    /// What the tool would do, on a thread of its own.
-    async fn tool<T: Send + 'static>(&self, work: impl FnOnce(Client) -> T + Send + 'static) -> T {
+    /// Runs blocking client code on a separate thread.
+    async fn with_client<T: Send + 'static>(&self, work: impl FnOnce(Client) -> T + Send + 'static) -> T {
         let path = self.path.clone();
         tokio::task::spawn_blocking(move || work(Client::connect(&path).unwrap())).await.unwrap()
     }
 
-    async fn call<T: serde::de::DeserializeOwned + Send + 'static>(&self, call: Call) -> Result<T, Fault> {
-        self.tool(move |mut client| client.call(call, Duration::from_secs(5))).await
+    async fn call<T: serde::de::DeserializeOwned + Send + 'static>(
+        &self,
+        call: Call,
+    ) -> Result<T, UserError> {
+        self.with_client(move |mut client| client.call(call, Duration::from_secs(5))).await
     }
 
-    /// Raw octets in, everything that comes back until the server closes or falls silent.
+    /// Sends raw bytes and returns everything received until the server closes the connection or times out.
     async fn raw(&self, octets: &[u8]) -> String {
         let mut stream = tokio::net::UnixStream::connect(&self.path).await.unwrap();
-        // The server may close before it has read all of it.
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(octets).await;
         let _ = stream.shutdown().await;
         let mut text = Vec::new();
@@ -377,7 +385,7 @@ fn source(toml: &str, psk: &str) -> super::wire::WireSource {
 }
 
 #[tokio::test]
-async fn reads_come_back_as_they_are() {
+async fn read_calls_round_trip() {
     let daemon = Daemon::start().await;
     assert_eq!(daemon.call::<api::Status>(Call::Status).await.unwrap(), status());
     assert_eq!(daemon.call::<api::Members>(Call::Members).await.unwrap(), members());
@@ -405,14 +413,15 @@ async fn segments_are_drained_and_moved() {
 }
 
 #[tokio::test]
-async fn a_fault_of_the_daemon_arrives_whole() {
+async fn daemon_error_reaches_client_unchanged() {
     let daemon = Daemon::start().await;
-    let fault = daemon
-        .call::<api::Acted>(Call::Terminate { sa: "0011223344556677".parse().unwrap() })
+    let error = daemon
+        .call::<api::SaActionResult>(Call::Terminate { sa: "0011223344556677".parse().unwrap() })
         .await
         .unwrap_err();
-    assert_eq!(fault, Fault::not_found("there is no SA 0011223344556677").attempt("pontoon sas"));
-    let acted = daemon.call::<api::Acted>(Call::Rekey { sa: "1f8801d3".parse().unwrap() }).await.unwrap();
+    assert_eq!(error, UserError::not_found("there is no SA 0011223344556677").hint("pontoon sas"));
+    let acted =
+        daemon.call::<api::SaActionResult>(Call::Rekey { sa: "1f8801d3".parse().unwrap() }).await.unwrap();
     assert_eq!(acted.index, 918_240);
     let again = daemon.call::<api::Initialized>(Call::Init { name: "lyon".into() }).await.unwrap();
     assert!(!again.created);
@@ -423,7 +432,7 @@ async fn a_fault_of_the_daemon_arrives_whole() {
 }
 
 #[tokio::test]
-async fn a_configuration_is_applied_shown_compared_and_rolled_back() {
+async fn config_is_applied_shown_diffed_and_rolled_back() {
     let daemon = Daemon::start().await;
     let show = |revision| Call::ConfigShow { revision };
     let apply =
@@ -443,7 +452,7 @@ async fn a_configuration_is_applied_shown_compared_and_rolled_back() {
     );
 
     let stale = daemon.call::<api::ConfigApplied>(apply(source(CONFIG, "x"), Some(9))).await.unwrap_err();
-    assert_eq!(stale.what, "revision 1 is in force, not 9; nothing was changed");
+    assert_eq!(stale.what, "the current revision is 1, not 9; nothing was changed");
 
     let newer = CONFIG.replace("10.20.0.0/16", "10.21.0.0/16");
     let diff: api::ConfigDiff =
@@ -471,15 +480,15 @@ async fn a_configuration_is_applied_shown_compared_and_rolled_back() {
 }
 
 #[tokio::test]
-async fn wait_ends_with_its_condition_or_its_time() {
+async fn wait_returns_on_condition_or_timeout() {
     let daemon = Daemon::start().await;
     let wait = |condition, timeout_ms| Call::Wait { condition, timeout_ms };
     assert!(daemon.call::<api::Waited>(wait(api::Condition::Quorum, 5_000)).await.is_ok());
     daemon.backend.set_ready(Ready::No("no leader".into()));
-    let fault = daemon.call::<api::Waited>(wait(api::Condition::Ready, 50)).await.unwrap_err();
-    assert_eq!((fault.exit, fault.why.as_deref()), (Exit::TimedOut, Some("no leader")));
-    // A daemon that does not answer at all.
-    let slow = daemon.tool(|mut client| {
+    let error = daemon.call::<api::Waited>(wait(api::Condition::Ready, 50)).await.unwrap_err();
+    assert_eq!((error.exit, error.why.as_deref()), (Exit::TimedOut, Some("no leader")));
+    // The daemon does not reply at all.
+    let slow = daemon.with_client(|mut client| {
         let call = Call::Wait { condition: api::Condition::Drained, timeout_ms: 60_000 };
         client.call::<api::Waited>(call, Duration::from_millis(50))
     });
@@ -487,11 +496,11 @@ async fn wait_ends_with_its_condition_or_its_time() {
 }
 
 #[tokio::test]
-async fn events_come_from_the_past_and_as_they_happen() {
+async fn events_are_replayed_and_followed() {
     let daemon = Daemon::start().await;
     let observe = daemon.backend.observe.clone();
     observe.emit(Event::Leader { leader: Some("edge-1".into()), term: 1 });
-    let past = daemon.tool(|mut client| {
+    let past = daemon.with_client(|mut client| {
         let mut kinds = Vec::new();
         let each = |event: serde_json::Map<String, serde_json::Value>| {
             kinds.push(event["kind"].as_str().unwrap().to_owned());
@@ -500,7 +509,7 @@ async fn events_come_from_the_past_and_as_they_happen() {
         client.events(false, Duration::from_secs(5), each).map(|()| kinds)
     });
     assert_eq!(past.await.unwrap(), ["raft"]);
-    let followed = daemon.tool(move |mut client| {
+    let followed = daemon.with_client(move |mut client| {
         let mut terms = Vec::new();
         let each = |event: serde_json::Map<String, serde_json::Value>| {
             let term = event["term"].as_u64().unwrap();
@@ -517,56 +526,59 @@ async fn events_come_from_the_past_and_as_they_happen() {
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_answered_and_hurts_nobody() {
+async fn malformed_request_gets_error_reply() {
     let daemon = Daemon::start().await;
-    for (octets, told) in [
-        ("\n", "no JSON object with a version"),
-        ("hello\n", "no JSON object with a version"),
-        ("[1,2]\n", "no JSON object with a version"),
-        ("{\"v\":1}\n", "not understood"),
-        ("{\"v\":2,\"call\":\"status\"}\n", "speaks version 1"),
-        ("{\"v\":1,\"call\":\"dance\"}\n", "not understood"),
-        ("{\"v\":1,\"call\":\"status\",\"more\":1}\n", "not understood"),
-        ("{\"v\":1,\"call\":{\"rekey\":{\"sa\":\"xyz\"}}}\n", "not understood"),
+    for (octets, expected) in [
+        ("\n", "not a JSON object with a version"),
+        ("hello\n", "not a JSON object with a version"),
+        ("[1,2]\n", "not a JSON object with a version"),
+        ("{\"v\":1}\n", "invalid request"),
+        ("{\"v\":2,\"call\":\"status\"}\n", "uses version 1"),
+        ("{\"v\":1,\"call\":\"dance\"}\n", "invalid request"),
+        ("{\"v\":1,\"call\":\"status\",\"more\":1}\n", "invalid request"),
+        ("{\"v\":1,\"call\":{\"rekey\":{\"sa\":\"xyz\"}}}\n", "invalid request"),
         (
             "{\"v\":1,\"call\":{\"config_apply\":{\"source\":{\"toml\":\"\",\"files\":{\"a\":\"secret\"}}}}}\n",
-            "not understood",
+            "invalid request",
         ),
-        ("\u{0}\u{0}\n", "no JSON object with a version"),
-        (&format!("{}\n", "[".repeat(100_000)), "no JSON object with a version"),
+        ("\u{0}\u{0}\n", "not a JSON object with a version"),
+        (&format!("{}\n", "[".repeat(100_000)), "not a JSON object with a version"),
     ] {
         let answer = daemon.raw(octets.as_bytes()).await;
-        assert!(answer.starts_with("{\"v\":1,\"fault\":") && answer.contains(told), "{octets:.60}: {answer}");
+        assert!(
+            answer.starts_with("{\"v\":1,\"fault\":") && answer.contains(expected),
+            "{octets:.60}: {answer}"
+        );
         assert!(!answer.contains("secret"), "{answer}");
     }
-    // No line at all, half a line, and octets that are no text.
+    // No input, an incomplete line, and invalid UTF-8.
     assert_eq!(daemon.raw(b"").await, "");
     assert_eq!(daemon.raw(b"{\"v\":1").await, "");
     assert!(daemon.raw(b"\xff\xfe\n").await.contains("fault"));
-    // Two requests in one go are two answers.
+    // Two pipelined requests get two replies.
     let two = daemon.raw(b"{\"v\":1,\"call\":\"members\"}\n{\"v\":1,\"call\":\"nothing\"}\n").await;
     assert_eq!(two.lines().count(), 2, "{two}");
     assert_eq!(daemon.call::<api::Status>(Call::Status).await.unwrap().node, "edge-1");
 }
 
 #[tokio::test]
-async fn a_request_without_end_is_cut_off() {
+async fn oversized_request_is_rejected() {
     let daemon = Daemon::start().await;
     let answer = daemon.raw(&vec![b'x'; REQUEST_LEN_MAX + (1 << 16)]).await;
-    // The answer may be lost with the connection, since not all of it was read; the daemon goes on in any case.
-    assert!(answer.is_empty() || answer.contains("is refused"), "{answer:.200}");
+    // Unread input may reset the connection and lose the reply. The daemon must keep running either way.
+    assert!(answer.is_empty() || answer.contains("the request exceeds"), "{answer:.200}");
     assert!(daemon.call::<api::Status>(Call::Status).await.is_ok());
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_told_so() {
+async fn connection_beyond_limit_gets_error() {
     let daemon = Daemon::start().await;
     let mut held = Vec::new();
     for _ in 0..64 {
         held.push(tokio::net::UnixStream::connect(&daemon.path).await.unwrap());
     }
     let answer = daemon.raw(b"").await;
-    assert!(answer.contains("more than 64 commands"), "{answer}");
+    assert!(answer.contains("more than 64 concurrent commands"), "{answer}");
     drop(held);
     for _ in 0..100 {
         if daemon.raw(b"{\"v\":1,\"call\":\"members\"}\n").await.contains("\"ok\"") {
@@ -574,11 +586,11 @@ async fn one_connection_too_many_is_told_so() {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("the places were not given back");
+    panic!("the connection permits were not released");
 }
 
 #[tokio::test]
-async fn the_socket_is_private_taken_once_and_cleaned_up() {
+async fn socket_is_private_exclusive_and_removed() {
     use std::os::unix::fs::PermissionsExt as _;
     let daemon = Daemon::start().await;
     let mode = std::fs::metadata(&daemon.path).unwrap().permissions().mode();
@@ -598,7 +610,7 @@ async fn the_socket_is_private_taken_once_and_cleaned_up() {
     );
     assert!(gone.tries[0].contains("systemctl start pontoon"));
 
-    // What a killed daemon leaves behind is replaced.
+    // The stale socket of a killed daemon is replaced.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
     assert!(Server::bind(&path).is_ok());

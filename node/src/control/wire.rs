@@ -1,10 +1,10 @@
-//! How tool and daemon talk: one JSON object a line, each with the version of the protocol.
+//! The control protocol between the CLI and the daemon: one JSON object per line, each with the protocol version.
 //!
 //! ```text
 //!   > {"v":1,"call":{"sas":{"peer":"anna"}}}
 //!   < {"v":1,"ok":{"sas":[…]}}            or   {"v":1,"fault":{"exit":"not-found","what":"…"}}
 //!   > {"v":1,"call":{"events":{"follow":true}}}
-//!   < {"v":1,"event":{"at":"…","kind":"ike",…}}   again and again; then, without `follow`, {"v":1,"ok":null}
+//!   < {"v":1,"event":{"at":"…","kind":"ike",…}}   repeated; then, without `follow`, {"v":1,"ok":null}
 //! ```
 
 use std::collections::BTreeMap;
@@ -15,13 +15,13 @@ use serde_json::{Map, Value};
 
 use crate::api::{Condition, SaRef, Vote};
 use crate::config::GatewaySource;
-use crate::error::Fault;
+use crate::error::UserError;
 
-/// Of the protocol; both sides refuse another one.
+/// The protocol version. The daemon rejects requests with any other.
 pub const VERSION: u32 = 1;
-/// Octets of a request: the largest configuration in hexadecimal fits.
+/// Maximum size of a request in bytes. Fits the largest configuration in hexadecimal.
 pub const REQUEST_LEN_MAX: usize = 8 << 20;
-/// Octets of a reply: a few hundred thousand SAs fit.
+/// Maximum size of a reply in bytes. Fits a few hundred thousand SAs.
 pub const REPLY_LEN_MAX: usize = 1 << 30;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,22 +71,22 @@ pub struct Reply {
 #[serde(rename_all = "snake_case")]
 pub enum ReplyBody {
     Ok(Value),
-    Fault(Fault),
+    Fault(UserError),
     Event(Map<String, Value>),
 }
 
 impl ReplyBody {
-    /// One line, its end included.
+    /// Serializes the reply as one line, including the newline.
     pub fn to_line(self) -> Vec<u8> {
         let line = serde_json::to_vec(&Reply { v: VERSION, body: self });
-        // Maps with text keys and numbers only: there is nothing in it that JSON cannot say.
-        let mut line = line.expect("a reply is JSON");
+        // Cannot fail: all map keys are strings and all values are representable in JSON.
+        let mut line = line.expect("a reply serializes to JSON");
         line.push(b'\n');
         line
     }
 }
 
-/// A `GatewaySource` on the wire: octets of files in hexadecimal.
+/// The wire form of a `GatewaySource`, with file contents in hexadecimal.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WireSource {
@@ -120,16 +120,16 @@ impl Serialize for HexSecret {
 
 impl<'de> Deserialize<'de> for HexSecret {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<HexSecret, D::Error> {
-        let wrong = || serde::de::Error::custom("the octets of a file come in hexadecimal");
+        let invalid = || serde::de::Error::custom("file contents must be hexadecimal");
         let digits = String::deserialize(deserializer)?;
         if !digits.len().is_multiple_of(2) || !digits.bytes().all(|c| c.is_ascii_hexdigit()) {
-            return Err(wrong());
+            return Err(invalid());
         }
         let octets: Option<Vec<u8>> = (0..digits.len())
             .step_by(2)
             .map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok())
             .collect();
-        octets.map(|octets| HexSecret(Secret::from(octets))).ok_or_else(wrong)
+        octets.map(|octets| HexSecret(Secret::from(octets))).ok_or_else(invalid)
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_what_the_protocol_says() {
+    fn calls_serialize_to_documented_format() {
         let line = |call: Call| serde_json::to_string(&Request { v: VERSION, call }).unwrap();
         assert_eq!(line(Call::Status), r#"{"v":1,"call":"status"}"#);
         assert_eq!(line(Call::Sas { peer: Some("a".into()) }), r#"{"v":1,"call":{"sas":{"peer":"a"}}}"#);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_survives_the_wire() {
+    fn source_round_trips() {
         let files = [("a".to_owned(), Secret::from_slice(&[0, 1, 0xff, b'\n']))];
         let source = GatewaySource { toml: "version = 1\n".into(), files: files.into() };
         let json = serde_json::to_string(&WireSource::from(source.clone())).unwrap();

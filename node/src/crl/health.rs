@@ -1,4 +1,4 @@
-//! Whether each authority that has revocation lists has one in date, here and for a while to come.
+//! Raises health codes when a CA's CRL is missing, expired or about to expire.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,41 +8,47 @@ use ipsec::types::Millis;
 
 use crate::observe::{HealthCode, Observe};
 
-/// How long the first list of an address may take before its want is told.
+/// Time allowed for the first CRL from a URL before it is reported as missing.
 pub const GRACE: Duration = Duration::from_secs(10);
 
-/// An authority makes a new list before the last part of the old one's time; this part.
-const LAST_PART: i64 = 20;
+/// A CA should publish a new CRL before the last 1/20 of the old one's validity period.
+const EXPIRY_WARNING_DIVISOR: i64 = 20;
 
-/// `is_there`: whether a list has come from an address, or may still.
-pub fn check(observe: &Observe, gateway: &Gateway, utc: Millis, is_there: impl Fn(&str) -> bool) {
+/// Updates the health codes. `is_available` returns whether a URL's CRL has arrived or is still within `GRACE`.
+pub fn check(observe: &Observe, gateway: &Gateway, utc: Millis, is_available: impl Fn(&str) -> bool) {
     let now_s = i64::try_from(utc.0 / 1_000).unwrap_or(i64::MAX);
-    let (missing, ending) = judge(gateway, is_there, now_s);
+    let (missing, ending) = find_problems(gateway, is_available, now_s);
     observe.check(HealthCode::RevocationsMissing, !missing.is_empty(), || missing.join("; "));
     observe.check(HealthCode::RevocationsEnding, !ending.is_empty(), || ending.join("; "));
 }
 
-/// What is missing, and what soon will be.
-fn judge(gateway: &Gateway, is_there: impl Fn(&str) -> bool, now_s: i64) -> (Vec<String>, Vec<String>) {
+/// Returns the messages for missing or expired CRLs, and for those that expire soon.
+fn find_problems(
+    gateway: &Gateway,
+    is_available: impl Fn(&str) -> bool,
+    now_s: i64,
+) -> (Vec<String>, Vec<String>) {
     let (mut missing, mut ending) = (Vec::new(), Vec::new());
     for source in &gateway.crl_sources {
         let name = &source.authority;
-        let absent = source.urls.iter().filter(|url| !is_there(url));
-        missing.extend(absent.map(|url| format!("nothing has come from {url} for {name}")));
+        let absent = source.urls.iter().filter(|url| !is_available(url));
+        missing.extend(absent.map(|url| format!("no CRL received from {url} for {name}")));
         for list in source.certificates.iter().flat_map(|it| gateway.revocations.lists_of(IssuerId::of(it))) {
-            let end = time(list.next_update);
-            if list.has_ended(now_s) {
-                missing.push(format!("the list of {name} ended on {end}"));
-            } else if (list.next_update - now_s) * LAST_PART < list.next_update - list.this_update {
-                ending.push(format!("the list of {name} ends on {end}, and there is no newer one"));
+            let end = format_time(list.next_update);
+            if list.is_expired(now_s) {
+                missing.push(format!("the CRL of {name} expired on {end}"));
+            } else if (list.next_update - now_s) * EXPIRY_WARNING_DIVISOR
+                < list.next_update - list.this_update
+            {
+                ending.push(format!("the CRL of {name} expires on {end}, and no newer one is available"));
             }
         }
     }
     (missing, ending)
 }
 
-/// `2026-12-31T23:59:59Z`
-pub fn time(seconds: i64) -> String {
+/// Formats a Unix time, such as `2026-12-31T23:59:59Z`.
+pub fn format_time(seconds: i64) -> String {
     let time = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     humantime::format_rfc3339_seconds(time).to_string()
 }
@@ -54,20 +60,20 @@ mod tests {
     use crypto::certificate::RevocationList;
 
     use super::*;
-    use crate::crl::tests::{Authority, certificates, gateway};
+    use crate::crl::tests::{Ca, certificates, gateway};
 
     #[test]
-    fn a_list_is_missed_when_it_ends_and_a_little_before() {
-        let root = Authority::root("corp");
+    fn crl_is_reported_shortly_before_and_after_expiry() {
+        let root = Ca::root("corp");
         const URL: &str = "http://pki.example.org/corp.crl";
         let gateway = gateway(&root, &[URL]);
-        let told = |now_s: i64, is_there: bool| {
-            let (missing, ending) = judge(&gateway, |_| is_there, now_s);
+        let problems = |now_s: i64, is_available: bool| {
+            let (missing, ending) = find_problems(&gateway, |_| is_available, now_s);
             (missing.len(), ending.len())
         };
-        assert_eq!(told(1_000_000, true), (0, 0), "it may still come");
-        assert_eq!(told(1_000_000, false), (1, 0));
-        let list = RevocationList::all_of(&root.revoke(&[], (1_000_000, 1_002_000)), &certificates(&root));
+        assert_eq!(problems(1_000_000, true), (0, 0), "within the grace period");
+        assert_eq!(problems(1_000_000, false), (1, 0));
+        let list = RevocationList::parse_all(&root.revoke(&[], (1_000_000, 1_002_000)), &certificates(&root));
         gateway.revocations.put(Arc::new(list.unwrap().remove(0)));
         for (now_s, expected) in [
             (1_000_000, (0, 0)),
@@ -76,7 +82,7 @@ mod tests {
             (1_001_999, (0, 1)),
             (1_002_000, (1, 0)),
         ] {
-            assert_eq!(told(now_s, true), expected, "{now_s}");
+            assert_eq!(problems(now_s, true), expected, "{now_s}");
         }
     }
 }

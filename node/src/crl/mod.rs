@@ -1,16 +1,15 @@
-//! Keeps revocation lists new, on all nodes, and ends the tunnels of who is on them.
+//! Keeps CRLs current on all nodes, and closes the tunnels of revoked certificates.
 //!
 //! ```text
 //!   crl = "http://…" ── due ──> fetch ──┐
-//!   another node has a newer one ───────┼─ judged ─> shelf ─> in force ─> each segment looks at its peers
-//!   the data directory, at a start ─────┘
+//!   a newer CRL on another node ────────┼─ verified ─> cache ─> in force ─> each segment rechecks its peers
+//!   the data directory, at start-up ────┘
 //! ```
 //!
-//! The leader fetches. Whoever else finds that a list is still due after a while tries, too, each later than the one
-//! before: so it is one node that asks, until that one cannot reach the server. What one has, all have a moment later
-//! (`share`).
+//! The leader fetches. If a CRL is still due after a delay, the other nodes try in turn, so only one node contacts the
+//! server unless that node cannot reach it. The nodes then copy the CRL from each other (`share`).
 //!
-//! An authority may revoke somebody at any time, so a list is looked at again long before it ends, and at once when a
+//! A CA may revoke a certificate at any time, so a CRL is refetched long before it expires, and immediately when a
 //! configuration is applied.
 
 pub mod fetch;
@@ -31,299 +30,310 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::member_watch::MemberWatch;
-use crate::cluster::rpc::Asks;
-use crate::cluster::time::Calendar;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::time::ClusterClock;
 use crate::config::active::CurrentGateway;
 use crate::observe::{Event, Observe};
 use crate::segment::Message;
-use crate::segment::supervisor::Routes;
+use crate::segment::supervisor::Mailboxes;
 
-use super::config::crl_cache::{Held, Shelf, Taken};
-use crate::config::url::Address;
-use fetch::{Fetched, LIMITS, Version};
+use super::config::crl_cache::{CachedCrl, CrlCache, StoreOutcome};
+use crate::config::url::HttpUrl;
+use fetch::{Fetched, LIMITS, Validators};
 
-/// How often it is looked whether something is due.
+/// Interval for checking whether work is due.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How often one of the other nodes is asked for its lists: at each tick.
-const LEARN_EVERY: Duration = Duration::from_millis(900);
+/// Interval for querying another node for its CRLs; shorter than `TICK`, so that it happens on every tick.
+const SYNC_INTERVAL: Duration = Duration::from_millis(900);
 
-/// How old a list may be before it is fetched again, and for one that is made often: the part of its time, and the
-/// least.
-const FETCH_EVERY: Duration = Duration::from_secs(3_600);
-const FETCH_PART: u32 = 8;
-const FETCH_EVERY_MIN: Duration = Duration::from_secs(10);
+/// A CRL is refetched after its validity period divided by `REFRESH_DIVISOR`, clamped to these bounds.
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+const REFRESH_DIVISOR: u32 = 8;
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// How much later than the one before it each next node tries.
-const TURN: Duration = Duration::from_secs(15);
+/// Additional fetch delay for each successive node.
+const RANK_DELAY: Duration = Duration::from_secs(15);
 
-/// After a failure the next try waits so long, twice as long each further time up to the second figure.
-const WAIT_FIRST: Duration = Duration::from_secs(10);
-const WAIT_LAST: Duration = Duration::from_secs(900);
+/// Retry delay after a failed fetch. It doubles with each failure, up to the maximum.
+const BACKOFF_MIN: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(900);
 
-/// Fetches under way.
+/// Maximum concurrent fetches.
 const FETCHES_MAX: usize = 4;
 
-/// All segments look at the certificates of their peers after a new list or configuration, and as often as this:
-/// certificates expire, and a segment may have changed its owner meanwhile.
-const CHECK_EVERY: Duration = Duration::from_secs(30);
+/// Interval for rechecking peer certificates in all segments, in addition to the check after a new CRL or
+/// configuration. Certificates expire, and a segment may have changed owner.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Between two segments: with `ipsec::limits::DISTRUSTED_AT_ONCE` it bounds what a long list costs the traffic.
+/// Pause between two segments. With `ipsec::limits::TERMINATE_BATCH_MAX`, it bounds a large CRL's impact on traffic.
 const CHECK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Where a node is among those that may fetch.
+/// A node's position in the order in which nodes try to fetch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
-    /// 0: it begins.
+pub struct FetchOrder {
+    /// The node with rank 0 fetches first.
     pub rank: u32,
-    /// In their order, with their names.
+    /// The other nodes in rank order, with their names.
     pub others: Vec<(NodeId, String)>,
 }
 
-impl Place {
-    /// The leader comes first, then the others by their ids.
-    pub fn of(cluster: &Cluster) -> Place {
+impl FetchOrder {
+    /// Ranks the leader first, then the other nodes by id.
+    pub fn of(cluster: &Cluster) -> FetchOrder {
         let (me, leader) = (cluster.node(), cluster.status().leader);
         let state = cluster.state();
         let mut all: Vec<_> = state.members().iter().map(|member| (member.id, member.name.clone())).collect();
         all.sort_by_key(|(node, _)| (Some(*node) != leader, *node));
         let rank = all.iter().take_while(|(node, _)| *node != me).count() as u32;
         all.retain(|(node, _)| *node != me);
-        Place { rank, others: all }
+        FetchOrder { rank, others: all }
     }
 }
 
-/// What this node has done about one address.
-struct Tries {
-    /// Since when there is something to be fetched that nobody has.
+/// This node's fetch state for one URL.
+struct FetchState {
+    /// When the URL was configured. A CRL that no node has confirmed is due from then.
     since: Instant,
-    /// Not before.
+    /// The earliest time for the next attempt.
     next: Instant,
-    wait: Duration,
-    /// What we have of that server.
-    version: Version,
-    under_way: bool,
+    backoff: Duration,
+    /// The validators of the last response from this server.
+    version: Validators,
+    in_progress: bool,
 }
 
-impl Tries {
-    fn new(now: Instant) -> Tries {
-        Tries { since: now, next: now, wait: WAIT_FIRST, version: Version::default(), under_way: false }
+impl FetchState {
+    fn new(now: Instant) -> FetchState {
+        FetchState {
+            since: now,
+            next: now,
+            backoff: BACKOFF_MIN,
+            version: Validators::default(),
+            in_progress: false,
+        }
     }
 
     //= RV-6
-    fn are_due(&self, held: Option<&Held>, rank: u32, now: Instant) -> bool {
-        let seen = held.and_then(|held| Some(held.seen? + every(&held.list)));
-        !self.under_way && self.next <= now && seen.unwrap_or(self.since) + rank * TURN <= now
+    fn is_due(&self, cached: Option<&CachedCrl>, rank: u32, now: Instant) -> bool {
+        let seen = cached.and_then(|cached| Some(cached.confirmed_at? + refresh_interval(&cached.list)));
+        !self.in_progress && self.next <= now && seen.unwrap_or(self.since) + rank * RANK_DELAY <= now
     }
 }
 
-/// Mostly the first, who fetches; every third time one of the others, who may have done it instead.
-fn whom_to_ask(turn: usize, others: usize) -> usize {
+/// Returns the index of the node to query: usually the first, which fetches, and every third time one of the others,
+/// which may have fetched instead.
+fn sync_source(turn: usize, others: usize) -> usize {
     match others - 1 {
         rest if rest > 0 && turn % 3 == 2 => 1 + (turn / 3) % rest,
         _ => 0,
     }
 }
 
-fn every(list: &RevocationList) -> Duration {
+fn refresh_interval(list: &RevocationList) -> Duration {
     let valid = Duration::from_secs(u64::try_from(list.next_update - list.this_update).unwrap_or(0));
-    (valid / FETCH_PART).clamp(FETCH_EVERY_MIN, FETCH_EVERY)
+    (valid / REFRESH_DIVISOR).clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX)
 }
 
-/// Looks after the lists of a node.
-pub struct Keeper {
-    asks: Asks,
+/// Fetches a node's CRLs and synchronizes them with the other nodes.
+pub struct CrlUpdater {
+    rpc: Rpc,
     gateway: CurrentGateway,
     observe: Observe,
-    calendar: Calendar,
-    place: Box<dyn Fn() -> Place + Send>,
-    tries: BTreeMap<String, Tries>,
-    tasks: JoinSet<Ended>,
-    /// How many were asked.
-    turn: usize,
-    learning: bool,
-    next_learning: Instant,
+    cluster_clock: ClusterClock,
+    fetch_order: Box<dyn Fn() -> FetchOrder + Send>,
+    fetches: BTreeMap<String, FetchState>,
+    tasks: JoinSet<TaskResult>,
+    /// The number of sync queries so far.
+    sync_round: usize,
+    syncing: bool,
+    next_sync: Instant,
     revision: u64,
-    /// There is a new list in force.
-    news: Arc<Notify>,
+    /// Notified when a new CRL takes effect.
+    updated: Arc<Notify>,
 }
 
-/// What a task of ours came to.
-enum Ended {
+/// The result of a background task.
+enum TaskResult {
     Fetched {
         url: String,
-        result: Result<(Taken, Version), String>,
+        result: Result<(StoreOutcome, Validators), String>,
     },
-    /// From the node of this name.
-    Learned {
+    /// CRLs copied from the named node.
+    Synced {
         from: String,
         changed: Vec<String>,
     },
 }
 
-/// Until the process ends, once this node is a member.
+/// Waits until this node is a member, then runs until the process exits.
 pub async fn run(
     member: MemberWatch,
-    asks: Asks,
+    rpc: Rpc,
     gateway: CurrentGateway,
     observe: Observe,
-    calendar: Calendar,
-    routes: Routes,
+    cluster_clock: ClusterClock,
+    routes: Mailboxes,
 ) {
     let cluster = member.wait().await;
-    let place = move || Place::of(&cluster);
-    let keeper = Keeper::new(asks, gateway.clone(), observe, calendar, place);
-    let news = keeper.news.clone();
+    let fetch_order = move || FetchOrder::of(&cluster);
+    let updater = CrlUpdater::new(rpc, gateway.clone(), observe, cluster_clock, fetch_order);
+    let updated = updater.updated.clone();
     tokio::select! {
-        () = keeper.run() => {}
-        () = check(routes, gateway, news) => {}
+        () = updater.run() => {}
+        () = recheck_certificates(routes, gateway, updated) => {}
     }
 }
 
-impl Keeper {
-    /// `place`: where this node is now.
+impl CrlUpdater {
+    /// Creates the updater. `fetch_order` returns this node's current rank.
     pub fn new(
-        asks: Asks,
+        rpc: Rpc,
         gateway: CurrentGateway,
         observe: Observe,
-        calendar: Calendar,
-        place: impl Fn() -> Place + Send + 'static,
-    ) -> Keeper {
-        share::answer(&asks, gateway.shelf().clone());
-        Keeper {
-            asks,
+        cluster_clock: ClusterClock,
+        fetch_order: impl Fn() -> FetchOrder + Send + 'static,
+    ) -> CrlUpdater {
+        share::register_handler(&rpc, gateway.crl_cache().clone());
+        CrlUpdater {
+            rpc,
             gateway,
             observe,
-            calendar,
-            place: Box::new(place),
-            tries: BTreeMap::new(),
+            cluster_clock,
+            fetch_order: Box::new(fetch_order),
+            fetches: BTreeMap::new(),
             tasks: JoinSet::new(),
-            turn: 0,
-            learning: false,
-            next_learning: Instant::now(),
+            sync_round: 0,
+            syncing: false,
+            next_sync: Instant::now(),
             revision: 0,
-            news: Arc::default(),
+            updated: Arc::default(),
         }
     }
 
     async fn run(mut self) {
         let mut enforced = self.gateway.enforced();
         enforced.mark_changed();
-        let mut every = tokio::time::interval(TICK);
+        let mut ticker = tokio::time::interval(TICK);
         loop {
             tokio::select! {
                 Ok(()) = enforced.changed() => self.reconfigured(),
-                _ = every.tick() => {}
-                Some(Ok(ended)) = self.tasks.join_next() => self.ended(ended),
+                _ = ticker.tick() => {}
+                Some(Ok(finished)) = self.tasks.join_next() => self.on_task_finished(finished),
             }
-            self.go_on();
+            self.start_due_work();
         }
     }
 
-    fn shelf(&self) -> &Shelf {
-        self.gateway.shelf()
+    fn cache(&self) -> &CrlCache {
+        self.gateway.crl_cache()
     }
 
-    /// Whoever applies a configuration wants the lists of now.
+    /// Updates the set of URLs and makes all CRLs due, since applying a configuration should refresh them.
     fn reconfigured(&mut self) {
         let gateway = self.gateway.load().clone();
         let urls: BTreeSet<&str> =
             gateway.crl_sources.iter().flat_map(|source| &source.urls).map(String::as_str).collect();
-        // At a start the others may know better how old the lists are.
+        // At start-up, keep the state: other nodes may know that the CRLs are fresh.
         if self.revision > 0 && self.revision != gateway.revision {
-            self.shelf().doubt();
-            self.tries.clear();
+            self.cache().mark_unconfirmed();
+            self.fetches.clear();
         }
         self.revision = gateway.revision;
-        self.tries.retain(|url, _| urls.contains(url.as_str()));
+        self.fetches.retain(|url, _| urls.contains(url.as_str()));
         if gateway.revision > 0 {
-            self.shelf().retain(&urls);
+            self.cache().retain(&urls);
         }
         for url in urls {
-            self.tries.entry(url.to_owned()).or_insert_with(|| Tries::new(Instant::now()));
+            self.fetches.entry(url.to_owned()).or_insert_with(|| FetchState::new(Instant::now()));
         }
-        (self.turn, self.next_learning) = (0, Instant::now());
+        (self.sync_round, self.next_sync) = (0, Instant::now());
     }
 
-    fn go_on(&mut self) {
+    fn start_due_work(&mut self) {
         let (gateway, now) = (self.gateway.load().clone(), Instant::now());
-        health::check(&self.observe, &gateway, self.calendar.utc(), |url| {
+        health::check(&self.observe, &gateway, self.cluster_clock.utc(), |url| {
             let is_new =
-                self.tries.get(url).is_some_and(|tries| now.duration_since(tries.since) < health::GRACE);
-            is_new || self.shelf().get(url).is_some()
+                self.fetches.get(url).is_some_and(|state| now.duration_since(state.since) < health::GRACE);
+            is_new || self.cache().get(url).is_some()
         });
-        if self.tries.is_empty() {
+        if self.fetches.is_empty() {
             return;
         }
-        let place = (self.place)();
-        self.learn(&place, &gateway.crl_sources, now);
+        let fetch_order = (self.fetch_order)();
+        self.sync(&fetch_order, &gateway.crl_sources, now);
         for source in &gateway.crl_sources {
-            source.urls.iter().for_each(|url| self.fetch(url, source, place.rank, now));
+            source.urls.iter().for_each(|url| self.fetch(url, source, fetch_order.rank, now));
         }
     }
 
-    /// If it is due.
+    /// Starts a fetch of `url` if it is due.
     fn fetch(&mut self, url: &str, source: &Arc<CrlSource>, rank: u32, now: Instant) {
-        let (held, shelf) = (self.shelf().get(url), self.shelf().clone());
-        let under_way = self.tries.values().filter(|tries| tries.under_way).count();
-        let due = self.tries.get_mut(url).filter(|tries| tries.are_due(held.as_ref(), rank, now));
-        let Some(tries) = due.filter(|_| under_way < FETCHES_MAX) else { return };
-        tries.under_way = true;
-        // To know the version of a list is of no use without the list.
-        let known = held.map(|_| tries.version.clone()).unwrap_or_default();
+        let (cached, cache) = (self.cache().get(url), self.cache().clone());
+        let in_progress = self.fetches.values().filter(|state| state.in_progress).count();
+        let due = self.fetches.get_mut(url).filter(|state| state.is_due(cached.as_ref(), rank, now));
+        let Some(state) = due.filter(|_| in_progress < FETCHES_MAX) else { return };
+        state.in_progress = true;
+        // A conditional request is useful only if the CRL is cached.
+        let known = cached.map(|_| state.version.clone()).unwrap_or_default();
         let (url, source) = (url.to_owned(), source.clone());
         self.tasks.spawn(async move {
-            let result = guarded(fetch_one(url.clone(), known, source, shelf)).await;
-            Ended::Fetched { url, result }
+            let result = catch_panic(fetch_one(url.clone(), known, source, cache)).await;
+            TaskResult::Fetched { url, result }
         });
     }
 
-    fn learn(&mut self, place: &Place, sources: &[Arc<CrlSource>], now: Instant) {
-        if place.others.is_empty() || self.learning || now < self.next_learning {
+    fn sync(&mut self, fetch_order: &FetchOrder, sources: &[Arc<CrlSource>], now: Instant) {
+        if fetch_order.others.is_empty() || self.syncing || now < self.next_sync {
             return;
         }
-        (self.learning, self.next_learning) = (true, now + LEARN_EVERY);
-        let (node, from) = place.others[whom_to_ask(self.turn, place.others.len())].clone();
-        self.turn = self.turn.wrapping_add(1);
-        let (asks, shelf, sources) = (self.asks.clone(), self.shelf().clone(), sources.to_vec());
+        (self.syncing, self.next_sync) = (true, now + SYNC_INTERVAL);
+        let (node, from) = fetch_order.others[sync_source(self.sync_round, fetch_order.others.len())].clone();
+        self.sync_round = self.sync_round.wrapping_add(1);
+        let (rpc, cache, sources) = (self.rpc.clone(), self.cache().clone(), sources.to_vec());
         self.tasks.spawn(async move {
-            let learn =
-                async move { share::learn(&asks, node, &shelf, &sources).await.map_err(|it| it.to_string()) };
-            let changed = guarded(learn).await.unwrap_or_else(|why| {
-                tracing::debug!(node = from, why, "its revocation lists are not known");
+            let sync = async move {
+                share::sync_from(&rpc, node, &cache, &sources).await.map_err(|it| it.to_string())
+            };
+            let changed = catch_panic(sync).await.unwrap_or_else(|why| {
+                tracing::debug!(node = from, why, "cannot query node for its CRLs");
                 Vec::new()
             });
-            Ended::Learned { from, changed }
+            TaskResult::Synced { from, changed }
         });
     }
 
-    fn ended(&mut self, ended: Ended) {
+    fn on_task_finished(&mut self, finished: TaskResult) {
         let now = Instant::now();
-        match ended {
-            Ended::Learned { from, changed } => {
-                self.learning = false;
-                changed.iter().for_each(|url| self.in_force(url, &from));
+        match finished {
+            TaskResult::Synced { from, changed } => {
+                self.syncing = false;
+                changed.iter().for_each(|url| self.activate(url, &from));
             }
-            Ended::Fetched { url, result } => {
+            TaskResult::Fetched { url, result } => {
                 let metrics = self.observe.metrics();
-                // The configuration may have forgotten it meanwhile.
-                let Some(tries) = self.tries.get_mut(&url) else { return };
-                tries.under_way = false;
+                // The URL may have been removed from the configuration meanwhile.
+                let Some(state) = self.fetches.get_mut(&url) else { return };
+                state.in_progress = false;
                 match result {
-                    Ok((taken, version)) => {
-                        (tries.version, tries.wait, tries.next) = (version, WAIT_FIRST, now);
-                        metrics.revocations_fetched(if taken == Taken::New { "new" } else { "same" });
-                        self.gateway.shelf().confirm(&url, now);
-                        if taken == Taken::New {
-                            self.in_force(&url, &url);
+                    Ok((outcome, version)) => {
+                        (state.version, state.backoff, state.next) = (version, BACKOFF_MIN, now);
+                        metrics.revocations_fetched(if outcome == StoreOutcome::New {
+                            "new"
+                        } else {
+                            "same"
+                        });
+                        self.gateway.crl_cache().confirm(&url, now);
+                        if outcome == StoreOutcome::New {
+                            self.activate(&url, &url);
                         }
                     }
                     Err(why) => {
                         metrics.revocations_fetched("failed");
-                        let again_s = tries.wait.as_secs();
-                        tries.next = now + tries.wait;
-                        tries.wait = (2 * tries.wait).min(WAIT_LAST);
-                        let authority = self.authority_of(&url);
+                        let again_s = state.backoff.as_secs();
+                        state.next = now + state.backoff;
+                        state.backoff = (2 * state.backoff).min(BACKOFF_MAX);
+                        let authority = self.ca_name(&url);
                         self.observe.emit(Event::RevocationsFailed { authority, url, why, again_s });
                     }
                 }
@@ -331,33 +341,33 @@ impl Keeper {
         }
     }
 
-    /// `from`: the address itself, or the node that had it.
-    fn in_force(&self, url: &str, from: &str) {
-        self.gateway.refill();
-        self.news.notify_one();
-        let Some(held) = self.shelf().get(url) else { return };
-        let lists = self.gateway.load().revocations.lists_of(held.list.issuer());
-        if !lists.iter().any(|list| Arc::ptr_eq(list, &held.list)) {
-            // Another address, or a file, has one that is as new.
+    /// Puts a newly cached CRL into force. `from` is the URL itself or the node that supplied the CRL.
+    fn activate(&self, url: &str, from: &str) {
+        self.gateway.apply_crls();
+        self.updated.notify_one();
+        let Some(cached) = self.cache().get(url) else { return };
+        let lists = self.gateway.load().revocations.lists_of(cached.list.issuer());
+        if !lists.iter().any(|list| Arc::ptr_eq(list, &cached.list)) {
+            // Another URL or a file has a CRL that is at least as new.
             return;
         }
         self.observe.emit(Event::Revocations {
-            authority: self.authority_of(url),
-            entries: held.list.len() as u64,
-            until: health::time(held.list.next_update),
+            authority: self.ca_name(url),
+            entries: cached.list.len() as u64,
+            until: health::format_time(cached.list.next_update),
             from: from.to_owned(),
         });
     }
 
-    fn authority_of(&self, url: &str) -> String {
+    fn ca_name(&self, url: &str) -> String {
         let gateway = self.gateway.load();
         let source = gateway.crl_sources.iter().find(|source| source.urls.iter().any(|it| it == url));
         source.map(|source| source.authority.clone()).unwrap_or_default()
     }
 }
 
-/// A fault of ours in what somebody has sent is a failure like any other, and not the end of the process.
-async fn guarded<T: Send + 'static>(
+/// Runs `work` in its own task, so that a panic on untrusted input becomes an error instead of ending the process.
+async fn catch_panic<T: Send + 'static>(
     work: impl Future<Output = Result<T, String>> + Send + 'static,
 ) -> Result<T, String> {
     tokio::spawn(work).await.unwrap_or_else(|error| Err(error.to_string()))
@@ -365,52 +375,52 @@ async fn guarded<T: Send + 'static>(
 
 async fn fetch_one(
     url: String,
-    known: Version,
+    known: Validators,
     source: Arc<CrlSource>,
-    shelf: Shelf,
-) -> Result<(Taken, Version), String> {
-    let address = Address::parse(&url).map_err(|(why, _)| why)?;
+    cache: CrlCache,
+) -> Result<(StoreOutcome, Validators), String> {
+    let address = HttpUrl::parse(&url).map_err(|(why, _)| why)?;
     match fetch::fetch(&address, &known, LIMITS).await.map_err(|error| error.to_string())? {
-        Fetched::Same => Ok((Taken::Same, known)),
+        Fetched::NotModified => Ok((StoreOutcome::Same, known)),
         Fetched::File { octets, version } => {
-            let take = move || shelf.take(&url, &octets, &source.certificates);
-            let taken = tokio::task::spawn_blocking(take).await.map_err(|error| error.to_string())?;
-            taken.map(|taken| (taken, version)).map_err(|why| why.to_string())
+            let take = move || cache.store(&url, &octets, &source.certificates);
+            let outcome = tokio::task::spawn_blocking(take).await.map_err(|error| error.to_string())?;
+            outcome.map(|outcome| (outcome, version)).map_err(|why| why.to_string())
         }
     }
 }
 
-/// Has each segment that is served here look at the certificates of its peers, one after the other.
-async fn check(routes: Routes, gateway: CurrentGateway, news: Arc<Notify>) {
+/// Requests each locally served segment in turn to recheck the certificates of its peers.
+async fn recheck_certificates(routes: Mailboxes, gateway: CurrentGateway, updated: Arc<Notify>) {
     let mut enforced = gateway.enforced();
     loop {
-        let asks_for_certificates = gateway
+        let uses_certificates = gateway
             .load()
             .connections
             .iter()
-            .any(|connection| connection.remote_auth.authorities().is_some());
-        let mut more = asks_for_certificates;
+            .any(|connection| connection.remote_auth.trust_store().is_some());
+        let mut more = uses_certificates;
         while more {
             more = false;
-            for mailbox in Segment::all().filter_map(|segment| routes.to(segment)) {
+            for mailbox in Segment::all().filter_map(|segment| routes.get(segment)) {
                 let (answer, left) = oneshot::channel();
                 mailbox.send(Message::CheckCertificates(answer)).await;
-                // A segment that went elsewhere is looked at there.
+                // If the segment has moved, its new owner checks it.
                 more |= left.await.unwrap_or(false);
                 tokio::time::sleep(CHECK_PAUSE).await;
             }
         }
         tokio::select! {
-            () = news.notified() => {}
+            () = updated.notified() => {}
             Ok(()) = enforced.changed() => {}
-            () = tokio::time::sleep(CHECK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
-impl std::fmt::Debug for Keeper {
+impl std::fmt::Debug for CrlUpdater {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Keeper({} addresses, {:?})", self.tries.len(), self.shelf())
+        write!(f, "CrlUpdater({} URLs, {:?})", self.fetches.len(), self.cache())
     }
 }
 

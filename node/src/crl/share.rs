@@ -1,11 +1,11 @@
-//! Lists on their way from one node to the next.
+//! Copies CRLs between nodes.
 //!
 //! ```text
-//!   what have you? ─> address, hash, age ─> newer than ours? ─ piece by piece ─> judged as if it came from a stranger
+//!   list CRLs ─> URL, hash, age ─> newer than the local one? ─ download in chunks ─> verified as untrusted input
 //! ```
 //!
-//! Not through the log: a list may have megabytes and comes anew every hour, and nothing has to be agreed on. It is
-//! signed and says itself which of two is the newer, so all nodes come to the same whatever way it takes.
+//! CRLs bypass the Raft log: one may be megabytes in size and change hourly, and needs no consensus. CRLs are signed
+//! and ordered by their own contents, so all nodes converge on the same one by any path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use raft::transport::LinkError;
 use tokio::time::Instant;
 
 use super::fetch::LIMITS;
-use crate::cluster::rpc::{Asks, Topic};
-use crate::config::crl_cache::{Held, Shelf, Taken};
+use crate::cluster::rpc::{Method, Rpc};
+use crate::config::crl_cache::{CachedCrl, CrlCache, StoreOutcome};
 
-/// Octets in one answer: what is urgent between nodes goes the same way.
-const PIECE_LEN: usize = 256 << 10;
+/// Bytes per response. Limited because urgent RPCs share the connection.
+const CHUNK_LEN: usize = 256 << 10;
 
-/// How long another node may take for one answer.
-const WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for one response from another node.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Question {
-    /// Of the list with this hash what stands from `offset` on. Empty: which lists there are.
+    /// Requests the CRL with this hash, starting at `offset`. If empty, requests the list of CRLs.
     #[prost(bytes = "vec", tag = "1")]
     hash: Vec<u8>,
     #[prost(uint64, tag = "2")]
@@ -54,105 +54,112 @@ pub struct About {
     this_update: i64,
     #[prost(bytes = "vec", tag = "5")]
     number: Vec<u8>,
-    /// Since somebody has found that there is nothing newer.
+    /// Milliseconds since any node last confirmed that no newer CRL exists.
     #[prost(uint64, optional, tag = "6")]
     seen_ms: Option<u64>,
 }
 
-/// Answers for this node from now on.
-pub fn answer(asks: &Asks, shelf: Shelf) {
-    asks.on(Topic::Revocations, move |_, question: Question| {
-        let answer = answer_of(&shelf, &question);
-        async move { answer }
+/// Registers the handler that serves this node's CRLs.
+pub fn register_handler(rpc: &Rpc, cache: CrlCache) {
+    rpc.register(Method::Crl, move |_, request: Question| {
+        let response = respond(&cache, &request);
+        async move { response }
     });
 }
 
-fn answer_of(shelf: &Shelf, question: &Question) -> Answer {
-    let all = shelf.all();
-    if question.hash.is_empty() {
-        return Answer { lists: all.iter().map(|(url, held)| about(url, held)).collect(), piece: Vec::new() };
+fn respond(cache: &CrlCache, request: &Question) -> Answer {
+    let all = cache.all();
+    if request.hash.is_empty() {
+        return Answer {
+            lists: all.iter().map(|(url, cached)| describe(url, cached)).collect(),
+            piece: Vec::new(),
+        };
     }
-    let wanted =
-        all.iter().find(|(_, held)| held.hash[..] == question.hash).map(|(_, held)| held.list.as_der());
-    let rest = usize::try_from(question.offset).ok().and_then(|offset| wanted?.get(offset..));
-    let piece = rest.map(|rest| rest[..rest.len().min(PIECE_LEN)].to_vec()).unwrap_or_default();
+    let wanted = all
+        .iter()
+        .find(|(_, cached)| cached.hash[..] == request.hash)
+        .map(|(_, cached)| cached.list.as_der());
+    let rest = usize::try_from(request.offset).ok().and_then(|offset| wanted?.get(offset..));
+    let piece = rest.map(|rest| rest[..rest.len().min(CHUNK_LEN)].to_vec()).unwrap_or_default();
     Answer { lists: Vec::new(), piece }
 }
 
-fn about(url: &str, held: &Held) -> About {
-    let (this_update, _, number) = held.list.order();
+fn describe(url: &str, cached: &CachedCrl) -> About {
+    let (this_update, _, number) = cached.list.order();
     About {
         url: url.to_owned(),
-        hash: held.hash.to_vec(),
-        len: held.list.as_der().len() as u64,
+        hash: cached.hash.to_vec(),
+        len: cached.list.as_der().len() as u64,
         this_update,
         number: number.to_vec(),
-        seen_ms: held.seen.map(|seen| u64::try_from(seen.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        seen_ms: cached
+            .confirmed_at
+            .map(|seen| u64::try_from(seen.elapsed().as_millis()).unwrap_or(u64::MAX)),
     }
 }
 
 impl About {
-    fn is_newer_than(&self, held: Option<&Held>) -> bool {
+    fn is_newer_than(&self, cached: Option<&CachedCrl>) -> bool {
         let order = (self.this_update, self.number.len(), &self.number[..]);
-        held.is_none_or(|held| order > held.list.order())
+        cached.is_none_or(|cached| order > cached.list.order())
     }
 }
 
-/// Takes over what is newer at another node. The addresses whose lists have changed.
-pub async fn learn(
-    asks: &Asks,
+/// Copies the CRLs that are newer on `node`. Returns the URLs whose CRL changed.
+pub async fn sync_from(
+    rpc: &Rpc,
     node: NodeId,
-    shelf: &Shelf,
+    cache: &CrlCache,
     sources: &[Arc<CrlSource>],
 ) -> Result<Vec<String>, LinkError> {
-    let asked = Instant::now();
-    let answer: Answer = asks.ask(node, Topic::Revocations, &Question::default(), WITHIN).await?;
+    let requested_at = Instant::now();
+    let response: Answer = rpc.call(node, Method::Crl, &Question::default(), RPC_TIMEOUT).await?;
     let mut changed = Vec::new();
-    for about in answer.lists {
-        let Some(source) = sources.iter().find(|source| source.urls.contains(&about.url)) else { continue };
-        if about.is_newer_than(shelf.get(&about.url).as_ref()) {
-            let octets = match pull(asks, node, &about).await {
+    for info in response.lists {
+        let Some(source) = sources.iter().find(|source| source.urls.contains(&info.url)) else { continue };
+        if info.is_newer_than(cache.get(&info.url).as_ref()) {
+            let octets = match pull(rpc, node, &info).await {
                 Ok(octets) => octets,
                 Err(error) => {
-                    tracing::debug!(%node, %error, "a list of another node did not come");
+                    tracing::debug!(%node, %error, "cannot download CRL from another node");
                     continue;
                 }
             };
-            let (shelf, url, source) = (shelf.clone(), about.url.clone(), source.clone());
-            let taken =
-                tokio::task::spawn_blocking(move || shelf.take(&url, &octets, &source.certificates)).await;
-            match taken {
-                Ok(Ok(Taken::New)) => changed.push(about.url.clone()),
-                Ok(Ok(Taken::Same)) => {}
-                // Its configuration may be another one at the moment.
+            let (cache, url, source) = (cache.clone(), info.url.clone(), source.clone());
+            let outcome =
+                tokio::task::spawn_blocking(move || cache.store(&url, &octets, &source.certificates)).await;
+            match outcome {
+                Ok(Ok(StoreOutcome::New)) => changed.push(info.url.clone()),
+                Ok(Ok(StoreOutcome::Same)) => {}
+                // The other node may currently have a different configuration.
                 Ok(Err(why)) => {
-                    tracing::debug!(%node, url = about.url, %why, "a list of another node is not taken")
+                    tracing::debug!(%node, url = info.url, %why, "CRL from another node rejected")
                 }
-                Err(error) => tracing::warn!(%error, "a revocation list could not be judged"),
+                Err(error) => tracing::warn!(%error, "CRL verification task failed"),
             }
         }
-        let same = shelf.get(&about.url).is_some_and(|held| held.hash[..] == about.hash);
-        if let Some(seen) = about.seen_ms.filter(|_| same) {
-            let seen = asked.checked_sub(Duration::from_millis(seen));
-            seen.into_iter().for_each(|seen| shelf.confirm(&about.url, seen));
+        let same = cache.get(&info.url).is_some_and(|cached| cached.hash[..] == info.hash);
+        if let Some(seen) = info.seen_ms.filter(|_| same) {
+            let seen = requested_at.checked_sub(Duration::from_millis(seen));
+            seen.into_iter().for_each(|seen| cache.confirm(&info.url, seen));
         }
     }
     Ok(changed)
 }
 
-async fn pull(asks: &Asks, node: NodeId, about: &About) -> Result<Vec<u8>, LinkError> {
-    let failed = |why: &str| Err(LinkError::Failed(format!("the list of {} {why}", about.url)));
-    let Some(len) = usize::try_from(about.len).ok().filter(|len| *len <= LIMITS.octets) else {
-        return failed("is too long");
+async fn pull(rpc: &Rpc, node: NodeId, info: &About) -> Result<Vec<u8>, LinkError> {
+    let failed = |why: &str| Err(LinkError::Failed(format!("the CRL from {} {why}", info.url)));
+    let Some(len) = usize::try_from(info.len).ok().filter(|len| *len <= LIMITS.octets) else {
+        return failed("is too large");
     };
     let mut octets = Vec::new();
     while octets.len() < len {
-        let question = Question { hash: about.hash.clone(), offset: octets.len() as u64 };
-        let answer: Answer = asks.ask(node, Topic::Revocations, &question, WITHIN).await?;
-        if answer.piece.is_empty() {
-            return failed("is another one meanwhile");
+        let request = Question { hash: info.hash.clone(), offset: octets.len() as u64 };
+        let response: Answer = rpc.call(node, Method::Crl, &request, RPC_TIMEOUT).await?;
+        if response.piece.is_empty() {
+            return failed("was replaced during the transfer");
         }
-        octets.extend(answer.piece);
+        octets.extend(response.piece);
     }
     Ok(octets)
 }
@@ -162,64 +169,66 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::cluster::rpc::tests::Wire;
-    use crate::crl::tests::{Authority, TODAY, certificates, gateway};
+    use crate::cluster::rpc::tests::TestNetwork;
+    use crate::crl::tests::{Ca, VALID_PERIOD, certificates, gateway};
     use crate::golden;
 
     const URL: &str = "http://pki.example.org/corp.crl";
 
     #[tokio::test]
-    async fn a_long_list_goes_over_in_pieces_once() {
-        let wire = Wire::default();
-        let (here, there) = (Shelf::default(), Shelf::default());
-        let (asks, other) = (wire.plug(NodeId(1)), wire.plug(NodeId(2)));
-        answer(&other, there.clone());
-        let root = Authority::root("corp");
+    async fn large_crl_is_copied_once_in_chunks() {
+        let wire = TestNetwork::default();
+        let (local, remote) = (CrlCache::default(), CrlCache::default());
+        let (rpc, other) = (wire.connect(NodeId(1)), wire.connect(NodeId(2)));
+        register_handler(&other, remote.clone());
+        let root = Ca::root("corp");
         let sources = gateway(&root, &[URL]).crl_sources;
-        let learn = async || learn(&asks, NodeId(2), &here, &sources).await;
-        assert_eq!(learn().await, Ok(vec![]), "there is none yet");
+        let sync = async || sync_from(&rpc, NodeId(2), &local, &sources).await;
+        assert_eq!(sync().await, Ok(vec![]), "no CRL exists yet");
 
         let serials: Vec<u64> = (1..30_000).collect();
-        let list = root.revoke(&serials, TODAY);
-        assert!(list.len() > 2 * PIECE_LEN);
-        there.take(URL, &list, &certificates(&root)).unwrap();
-        there.take("http://nobody.example.org/", &root.revoke(&[], TODAY), &certificates(&root)).unwrap();
-        assert_eq!(learn().await, Ok(vec![URL.to_owned()]));
-        assert_eq!(here.all().len(), 1, "only what the configuration names");
-        assert_eq!(here.get(URL).map(|held| held.list.len()), Some(serials.len()));
-        assert_eq!(here.get(URL).unwrap().seen, None);
+        let list = root.revoke(&serials, VALID_PERIOD);
+        assert!(list.len() > 2 * CHUNK_LEN);
+        remote.store(URL, &list, &certificates(&root)).unwrap();
+        remote
+            .store("http://nobody.example.org/", &root.revoke(&[], VALID_PERIOD), &certificates(&root))
+            .unwrap();
+        assert_eq!(sync().await, Ok(vec![URL.to_owned()]));
+        assert_eq!(local.all().len(), 1, "only configured URLs are copied");
+        assert_eq!(local.get(URL).map(|cached| cached.list.len()), Some(serials.len()));
+        assert_eq!(local.get(URL).unwrap().confirmed_at, None);
 
-        there.confirm(URL, Instant::now());
-        assert_eq!(learn().await, Ok(vec![]));
-        assert!(here.get(URL).unwrap().seen.is_some(), "it need not be fetched here");
+        remote.confirm(URL, Instant::now());
+        assert_eq!(sync().await, Ok(vec![]));
+        assert!(local.get(URL).unwrap().confirmed_at.is_some(), "no local fetch is needed");
 
-        // Who is behind changes nothing.
-        let (from, until) = TODAY;
-        here.take(URL, &root.revoke(&[], (from + 1, until)), &certificates(&root)).unwrap();
-        assert_eq!(learn().await, Ok(vec![]));
-        assert_eq!(here.get(URL).map(|held| held.list.len()), Some(0));
-        wire.cut(NodeId(2));
-        assert!(learn().await.is_err());
+        // An older CRL on the other node is ignored.
+        let (from, until) = VALID_PERIOD;
+        local.store(URL, &root.revoke(&[], (from + 1, until)), &certificates(&root)).unwrap();
+        assert_eq!(sync().await, Ok(vec![]));
+        assert_eq!(local.get(URL).map(|cached| cached.list.len()), Some(0));
+        wire.disconnect(NodeId(2));
+        assert!(sync().await.is_err());
     }
 
-    /// Another node means well, and may have faults all the same.
+    /// Other nodes are trusted, but may have bugs.
     #[test]
-    fn questions_for_what_is_not_there() {
-        let shelf = Shelf::default();
-        let root = Authority::root("corp");
-        shelf.take(URL, &root.revoke(&[], TODAY), &certificates(&root)).unwrap();
-        let hash = shelf.get(URL).unwrap().hash.to_vec();
+    fn invalid_requests_get_empty_response() {
+        let cache = CrlCache::default();
+        let root = Ca::root("corp");
+        cache.store(URL, &root.revoke(&[], VALID_PERIOD), &certificates(&root)).unwrap();
+        let hash = cache.get(URL).unwrap().hash.to_vec();
         for (hash, offset) in [(vec![1], 0), (hash.clone(), u64::MAX), (hash, 1 << 20)] {
-            assert_eq!(answer_of(&shelf, &Question { hash, offset }), Answer::default());
+            assert_eq!(respond(&cache, &Question { hash, offset }), Answer::default());
         }
     }
 
     #[test]
     fn golden_lists() {
-        let question = Question { hash: vec![7; 32], offset: 262_144 };
-        let old = golden::same("asks/revocations-question.v1.bin", &question.encode_to_vec());
-        assert_eq!(Question::decode(&old[..]), Ok(question));
-        let about = About {
+        let request = Question { hash: vec![7; 32], offset: 262_144 };
+        let old = golden::same("asks/revocations-question.v1.bin", &request.encode_to_vec());
+        assert_eq!(Question::decode(&old[..]), Ok(request));
+        let info = About {
             url: URL.into(),
             hash: vec![7; 32],
             len: 300_000,
@@ -227,8 +236,8 @@ mod tests {
             number: vec![1, 2],
             seen_ms: Some(3),
         };
-        let answer = Answer { lists: vec![about], piece: vec![5; 9] };
-        let old = golden::same("asks/revocations.v1.bin", &answer.encode_to_vec());
-        assert_eq!(Answer::decode(&old[..]), Ok(answer));
+        let response = Answer { lists: vec![info], piece: vec![5; 9] };
+        let old = golden::same("asks/revocations.v1.bin", &response.encode_to_vec());
+        assert_eq!(Answer::decode(&old[..]), Ok(response));
     }
 }

@@ -1,40 +1,40 @@
-//! Who fetches when, and that all nodes have what one has got.
+//! Tests the fetch schedule and the distribution of CRLs to all nodes.
 
 use crypto::certificate::{Certificate, IssuerId};
 use ipsec::policy::Gateway;
 
 use super::*;
-use crate::cluster::rpc::tests::Wire;
-use crate::cluster::time::Calendar;
-use crate::crl::fetch::tests::{found, server};
+use crate::cluster::rpc::tests::TestNetwork;
+use crate::cluster::time::ClusterClock;
+use crate::crl::fetch::tests::{ok_response, server};
 
-pub use crate::config::authority::Authority;
+pub use crate::config::ca::Ca;
 
-/// From 2026 on, for longer than this test will be run.
-pub const TODAY: (u64, u64) = (1_780_000_000, 4_000_000_000);
+/// A validity period from 2026 into the far future.
+pub const VALID_PERIOD: (u64, u64) = (1_780_000_000, 4_000_000_000);
 
-pub fn certificates(authority: &Authority) -> Vec<Certificate> {
-    Certificate::from_pem(authority.certificate.as_bytes()).unwrap()
+pub fn certificates(ca: &Ca) -> Vec<Certificate> {
+    Certificate::from_pem(ca.certificate.as_bytes()).unwrap()
 }
 
-/// A configuration whose one authority has its lists there.
-pub fn gateway(authority: &Authority, urls: &[&str]) -> Gateway {
+/// Returns a configuration with one CA whose CRLs are at `urls`.
+pub fn gateway(ca: &Ca, urls: &[&str]) -> Gateway {
     let source = CrlSource {
         authority: "corp".into(),
-        certificates: certificates(authority),
+        certificates: certificates(ca),
         urls: urls.iter().map(|&url| url.to_owned()).collect(),
     };
     Gateway { revision: 1, crl_sources: vec![Arc::new(source)], ..Gateway::default() }
 }
 
-fn keeper(asks: &Asks, configuration: &Gateway, place: Place) -> Keeper {
+fn new_updater(rpc: &Rpc, configuration: &Gateway, place: FetchOrder) -> CrlUpdater {
     let gateway = CurrentGateway::default();
     let revocations = Default::default();
     gateway.enforce(Arc::new(Gateway { revocations, ..configuration.clone() }));
-    let mut keeper =
-        Keeper::new(asks.clone(), gateway, Observe::new(), Calendar::default(), move || place.clone());
-    keeper.reconfigured();
-    keeper
+    let mut updater =
+        CrlUpdater::new(rpc.clone(), gateway, Observe::new(), ClusterClock::default(), move || place.clone());
+    updater.reconfigured();
+    updater
 }
 
 fn events(observe: &Observe) -> Vec<String> {
@@ -43,126 +43,134 @@ fn events(observe: &Observe) -> Vec<String> {
 
 //= test RV-6
 #[test]
-fn one_node_fetches_and_the_next_when_that_does_not_help() {
+fn fetch_is_due_by_rank_and_crl_age() {
     let (now, second) = (Instant::now(), Duration::from_secs(1));
-    let root = Authority::root("corp");
-    let held = |valid_s: u64, seen: Option<Instant>| {
-        let octets = root.revoke(&[], (TODAY.0, TODAY.0 + valid_s));
-        let list = RevocationList::all_of(&octets, &certificates(&root)).unwrap().remove(0);
-        Held { list: Arc::new(list), hash: [0; 32], seen }
+    let root = Ca::root("corp");
+    let cached = |valid_s: u64, confirmed_at: Option<Instant>| {
+        let octets = root.revoke(&[], (VALID_PERIOD.0, VALID_PERIOD.0 + valid_s));
+        let list = RevocationList::parse_all(&octets, &certificates(&root)).unwrap().remove(0);
+        CachedCrl { list: Arc::new(list), hash: [0; 32], confirmed_at }
     };
     let (day, minute) = (86_400, 60);
-    for (what, held, rank, after_s, due) in [
-        ("nobody has it: the leader at once", None, 0, 0, true),
-        ("the next one waits", None, 1, 14, false),
-        ("and tries", None, 1, 15, true),
-        ("the last one", None, 2, 29, false),
-        ("it is of an earlier process", Some(held(day, None)), 0, 0, true),
-        ("it is young", Some(held(day, Some(now))), 0, 3_599, false),
-        ("it is an hour old", Some(held(day, Some(now))), 0, 3_600, true),
-        ("the leader has not fetched it", Some(held(day, Some(now))), 1, 3_615, true),
-        ("one that lives for a minute only", Some(held(minute, Some(now))), 0, 10, true),
-        ("ten minutes", Some(held(10 * minute, Some(now))), 0, 74, false),
+    for (what, cached, rank, after_s, due) in [
+        ("no CRL: the leader fetches immediately", None, 0, 0, true),
+        ("no CRL: the second node waits", None, 1, 14, false),
+        ("no CRL: the second node fetches", None, 1, 15, true),
+        ("no CRL: the third node waits", None, 2, 29, false),
+        ("cached by an earlier process", Some(cached(day, None)), 0, 0, true),
+        ("recently confirmed", Some(cached(day, Some(now))), 0, 3_599, false),
+        ("confirmed an hour ago", Some(cached(day, Some(now))), 0, 3_600, true),
+        ("the leader has not fetched it", Some(cached(day, Some(now))), 1, 3_615, true),
+        ("valid for one minute", Some(cached(minute, Some(now))), 0, 10, true),
+        ("valid for ten minutes", Some(cached(10 * minute, Some(now))), 0, 74, false),
     ] {
-        let tries = Tries::new(now);
-        assert_eq!(tries.are_due(held.as_ref(), rank, now + after_s * second), due, "{what}");
-        let under_way = Tries { under_way: true, ..Tries::new(now) };
-        assert!(!under_way.are_due(held.as_ref(), rank, now + after_s * second), "{what}");
+        let tries = FetchState::new(now);
+        assert_eq!(tries.is_due(cached.as_ref(), rank, now + after_s * second), due, "{what}");
+        let in_progress = FetchState { in_progress: true, ..FetchState::new(now) };
+        assert!(!in_progress.is_due(cached.as_ref(), rank, now + after_s * second), "{what}");
     }
 }
 
 #[test]
-fn who_fetches_is_asked_most_often_and_the_others_too() {
-    let asked = |others: usize| (0..9).map(|turn| whom_to_ask(turn, others)).collect::<Vec<_>>();
-    assert_eq!(asked(1), [0; 9]);
-    assert_eq!(asked(2), [0, 0, 1, 0, 0, 1, 0, 0, 1]);
-    assert_eq!(asked(4), [0, 0, 1, 0, 0, 2, 0, 0, 3]);
+fn sync_prefers_first_node_and_rotates_through_others() {
+    let requests = |others: usize| (0..9).map(|turn| sync_source(turn, others)).collect::<Vec<_>>();
+    assert_eq!(requests(1), [0; 9]);
+    assert_eq!(requests(2), [0, 0, 1, 0, 0, 1, 0, 0, 1]);
+    assert_eq!(requests(4), [0, 0, 1, 0, 0, 2, 0, 0, 3]);
 }
 
 #[tokio::test]
-async fn a_server_that_fails_is_left_alone_for_longer_and_longer() {
-    let root = Authority::root("corp");
+async fn failed_fetches_back_off_exponentially() {
+    let root = Ca::root("corp");
     let url = "http://pki.example.org/corp.crl";
-    let mut keeper = keeper(&Wire::default().plug(NodeId(1)), &gateway(&root, &[url]), Place::default());
+    let mut updater = new_updater(
+        &TestNetwork::default().connect(NodeId(1)),
+        &gateway(&root, &[url]),
+        FetchOrder::default(),
+    );
     let mut waits = Vec::new();
     for _ in 0..9 {
-        let begun = Instant::now();
-        keeper.ended(Ended::Fetched { url: url.into(), result: Err("the server answers 404".into()) });
-        let tries = &keeper.tries[url];
-        waits.push((tries.next - begun).as_secs());
-        assert!(!tries.are_due(None, 0, begun) && tries.are_due(None, 0, tries.next));
+        let start = Instant::now();
+        updater.on_task_finished(TaskResult::Fetched {
+            url: url.into(),
+            result: Err("the server returned 404".into()),
+        });
+        let tries = &updater.fetches[url];
+        waits.push((tries.next - start).as_secs());
+        assert!(!tries.is_due(None, 0, start) && tries.is_due(None, 0, tries.next));
     }
     assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 900, 900]);
-    let told = events(&keeper.observe);
+    let emitted = events(&updater.observe);
     assert_eq!(
-        told[0],
-        r#"config revocations-failed authority=corp url=http://pki.example.org/corp.crl why="the server answers 404" again_s=10"#
+        emitted[0],
+        r#"config revocations-failed authority=corp url=http://pki.example.org/corp.crl why="the server returned 404" again_s=10"#
     );
-    let version = Version::default();
-    keeper.ended(Ended::Fetched { url: url.into(), result: Ok((Taken::Same, version)) });
-    assert_eq!(keeper.tries[url].wait, WAIT_FIRST);
+    let version = Validators::default();
+    updater
+        .on_task_finished(TaskResult::Fetched { url: url.into(), result: Ok((StoreOutcome::Same, version)) });
+    assert_eq!(updater.fetches[url].backoff, BACKOFF_MIN);
 }
 
-/// What the server has is judged before anybody hears of it.
+/// A download is verified before it is cached or shared.
 #[tokio::test]
-async fn what_is_no_list_of_that_authority_changes_nothing() {
-    let (root, namesake, other) =
-        (Authority::root("corp"), Authority::root("corp"), Authority::root("other"));
+async fn invalid_download_leaves_cache_unchanged() {
+    let (root, namesake, other) = (Ca::root("corp"), Ca::root("corp"), Ca::root("other"));
     for (octets, expected) in [
-        (root.revoke(&[7], TODAY), Ok(Taken::New)),
-        (root.revoke(&[], (TODAY.0 - 1, TODAY.1)), Err("it is older than the list in force")),
-        (other.revoke(&[], TODAY), Err("it is the list of another authority")),
+        (root.revoke(&[7], VALID_PERIOD), Ok(StoreOutcome::New)),
+        (root.revoke(&[], (VALID_PERIOD.0 - 1, VALID_PERIOD.1)), Err("it is older than the CRL in force")),
+        (other.revoke(&[], VALID_PERIOD), Err("it is the list of another authority")),
         (
-            namesake.revoke(&[], TODAY),
+            namesake.revoke(&[], VALID_PERIOD),
             Err("its authority has not signed it, or in a way that is not accepted"),
         ),
         (b"<html>404</html>".to_vec(), Err("no revocation list can be read in it (PEM or DER)")),
     ] {
-        let shelf = Shelf::default();
-        let (url, _) = server(found(&octets), false).await;
+        let cache = CrlCache::default();
+        let (url, _) = server(ok_response(&octets), false).await;
         let source = gateway(&root, &[&url]).crl_sources.remove(0);
-        if expected != Ok(Taken::New) {
-            shelf.take(&url, &root.revoke(&[7], TODAY), &source.certificates).unwrap();
+        if expected != Ok(StoreOutcome::New) {
+            cache.store(&url, &root.revoke(&[7], VALID_PERIOD), &source.certificates).unwrap();
         }
-        let result = fetch_one(url.clone(), Version::default(), source, shelf.clone()).await;
+        let result = fetch_one(url.clone(), Validators::default(), source, cache.clone()).await;
         assert_eq!(result.map(|(taken, _)| taken), expected.map_err(str::to_owned));
-        assert_eq!(shelf.get(&url).map(|held| held.list.len()), Some(1));
+        assert_eq!(cache.get(&url).map(|cached| cached.list.len()), Some(1));
     }
 }
 
-/// The leader asks the server, once; the others ask the leader.
+/// The leader fetches from the server once; the other nodes copy from the leader.
 //= test RV-6
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_fetches_for_all() {
-    let root = Authority::root("corp");
-    let (url, asked) = server(found(&root.revoke(&[7], TODAY)), false).await;
+    let root = Ca::root("corp");
+    let (url, requests) = server(ok_response(&root.revoke(&[7], VALID_PERIOD)), false).await;
     let configuration = gateway(&root, &[&url]);
     let issuer = IssuerId::of(&certificates(&root)[0]);
-    let wire = Wire::default();
+    let wire = TestNetwork::default();
     let mut nodes = Vec::new();
     for me in 0..3 {
         let others = (0..3).filter(|it| *it != me).map(|it| (NodeId(it), format!("edge-{it}"))).collect();
-        let keeper = keeper(&wire.plug(NodeId(me)), &configuration, Place { rank: me as u32, others });
-        nodes.push((keeper.gateway.clone(), keeper.observe.clone()));
-        tokio::spawn(keeper.run());
+        let updater =
+            new_updater(&wire.connect(NodeId(me)), &configuration, FetchOrder { rank: me as u32, others });
+        nodes.push((updater.gateway.clone(), updater.observe.clone()));
+        tokio::spawn(updater.run());
     }
-    let begun = Instant::now();
-    let is_there =
+    let start = Instant::now();
+    let has_crl =
         |(gateway, _): &(CurrentGateway, Observe)| !gateway.load().revocations.lists_of(issuer).is_empty();
-    while !nodes.iter().all(is_there) {
-        assert!(begun.elapsed() < TURN, "not before another one would have fetched it");
+    while !nodes.iter().all(has_crl) {
+        assert!(start.elapsed() < RANK_DELAY, "the CRL must arrive before a second node would fetch it");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert_eq!(asked.lock().unwrap().len(), 1);
+    assert_eq!(requests.lock().unwrap().len(), 1);
     for (place, (_, observe)) in nodes.iter().enumerate() {
-        let mut told = events(observe);
-        told.retain(|event| event.starts_with("config "));
+        let mut emitted = events(observe);
+        emitted.retain(|event| event.starts_with("config "));
         let from = if place == 0 { format!("from={url}") } else { "from=edge-".to_owned() };
         assert!(
-            told.len() == 1 && told[0].starts_with("config revocations authority=corp entries=1 "),
-            "{told:?}"
+            emitted.len() == 1 && emitted[0].starts_with("config revocations authority=corp entries=1 "),
+            "{emitted:?}"
         );
-        assert!(told[0].contains(&from), "{told:?}");
+        assert!(emitted[0].contains(&from), "{emitted:?}");
     }
 }

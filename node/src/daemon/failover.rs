@@ -1,10 +1,10 @@
-//! What ties a member to the others: datagrams, the lease that they renew, who is found dead by them, and what follows
-//! from that. Started once the incarnation is committed.
+//! Wires up a member's failover components: mesh datagrams, lease renewal, failure detection, takeover and elections.
+//! Started once the incarnation is committed.
 //!
 //! ```text
-//!   links ── sessions ──> mesh ── probes, answers ──> pulse ──┬── lease ──> packet workers
-//!     │                                                       └── lookout ──┬── takeover    (while we lead)
-//!     └── closed, refused ────────────────────────────────────────────────────┴── succession  (while we follow)
+//!   links ── sessions ──> mesh ── heartbeats, acks ──> heartbeat ──┬── lease ──> datapath workers
+//!     │                                                            └── monitor ──┬── takeover  (as leader)
+//!     └── closed, refused ───────────────────────────────────────────────────────┴── election  (as follower)
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,51 +19,51 @@ use raft::transport::{Peers, TlsLinks};
 use raft::{Cluster, WeakCluster, transport};
 use tokio::sync::watch;
 
-use crate::cluster::mesh::{Detour, Keys, Mesh, Port, Session};
+use crate::cluster::mesh::{Detour, KeySource, Mesh, MeshPort, Session};
 use crate::config::Timing;
-use crate::failover::fencing::Book;
-use crate::failover::heartbeat::{Parts, Pulse};
-use crate::failover::liveness::Verdict;
-use crate::failover::monitor::Lookout;
+use crate::failover::fencing::FenceTable;
+use crate::failover::heartbeat::{Heartbeat, HeartbeatParts};
+use crate::failover::liveness::PeerState;
+use crate::failover::monitor::PeerMonitor;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::failover::takeover::Takeovers;
 use crate::failover::{election, takeover};
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::Observe;
 use crate::runtime::actor;
-use crate::segment::Shared;
+use crate::segment::NodeContext;
 
-/// How often what is counted is brought into the metrics.
-const WATCH_EVERY: Duration = Duration::from_millis(500);
+/// Interval between metric updates.
+const METRICS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often it is looked who leads.
-const DETOUR_EVERY: Duration = Duration::from_millis(20);
+/// Interval between updates of the detour through the leader.
+const DETOUR_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a lifeline is made of, beside what all of the node share.
-pub struct Wires {
-    pub port: Port,
-    pub links: Arc<dyn Lines>,
+/// The inputs of the failover components, in addition to the node context.
+pub struct FailoverConfig {
+    pub port: MeshPort,
+    pub links: Arc<dyn PeerLinks>,
     pub timing: Timing,
 }
 
-impl fmt::Debug for Wires {
+impl fmt::Debug for FailoverConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Wires({:?})", self.port)
+        write!(f, "FailoverConfig({:?})", self.port)
     }
 }
 
-/// The connections to the other nodes: how they are, and the keys that both ends of one have.
-pub trait Lines: Send + Sync {
+/// The connections to the other nodes: their states and session keys.
+pub trait PeerLinks: Send + Sync {
     fn peers(&self) -> watch::Receiver<Peers>;
 
-    /// To seal what goes to `node`.
+    /// Returns the session for sealing datagrams to `node`.
     fn session_to(&self, node: NodeId) -> Option<Arc<transport::Session>>;
 
-    /// To open what was sealed under it.
+    /// Returns the session with this ID, for opening datagrams.
     fn session(&self, id: u64) -> Option<Arc<transport::Session>>;
 }
 
-impl Lines for TlsLinks {
+impl PeerLinks for TlsLinks {
     fn peers(&self) -> watch::Receiver<Peers> {
         TlsLinks::peers(self)
     }
@@ -77,94 +77,99 @@ impl Lines for TlsLinks {
     }
 }
 
-/// Starts everything. From now on this node acknowledges others, and may write when they acknowledge it.
+/// Starts all failover components. The node then acknowledges heartbeats, and may write while others acknowledge its
+/// own.
 pub async fn start(
-    shared: &Shared,
+    ctx: &NodeContext,
     incarnation: Incarnation,
-    wires: Wires,
+    config: FailoverConfig,
     stop: &watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let Wires { port, links, timing } = wires;
-    let lookout = shared.lookout.clone();
-    let (cluster, worker, asks) = (shared.cluster.clone(), shared.worker.clone(), shared.asks.clone());
+    let FailoverConfig { port, links, timing } = config;
+    let peer_monitor = ctx.monitor.clone();
+    let (cluster, worker, rpc) = (ctx.cluster.clone(), ctx.worker.clone(), ctx.rpc.clone());
     let me = cluster.node();
-    let book = Arc::new(Book::new(me, incarnation, SystemClock.now()));
+    let fences = Arc::new(FenceTable::new(me, incarnation, SystemClock.now()));
     let lease = worker.lease().clone();
-    let waked = worker.clone();
-    let parts = Parts {
+    let to_wake = worker.clone();
+    let parts = HeartbeatParts {
         me,
         incarnation,
         lease_ms: timing.lease_ms,
         lease,
-        book: book.clone(),
-        lookout: lookout.clone(),
-        regained: Box::new(move || waked.wake_all()),
+        fences: fences.clone(),
+        monitor: peer_monitor.clone(),
+        on_lease_regained: Box::new(move || to_wake.wake_all()),
     };
-    let keys = Arc::new(Wired { cluster: cluster.downgrade(), links: links.clone() });
-    let pulse = Box::new(Pulse::new(cluster.downgrade(), parts));
-    let mesh = Mesh::start(port, keys, pulse, timing.probe_ms)?;
-    mesh.serve_workers(&worker).await?;
+    let keys = Arc::new(ClusterKeys { cluster: cluster.downgrade(), links: links.clone() });
+    let heartbeat = Box::new(Heartbeat::new(cluster.downgrade(), parts));
+    let mesh = Mesh::start(port, keys, heartbeat, timing.probe_ms)?;
+    mesh.connect_workers(&worker).await?;
 
-    takeover::answer_for(&asks, cluster.clone(), book);
+    takeover::register_handler(&rpc, cluster.clone(), fences);
     let takeovers = Takeovers {
         cluster: cluster.clone(),
-        lookout: lookout.clone(),
-        asks,
-        calendar: shared.calendar.clone(),
+        monitor: peer_monitor.clone(),
+        rpc,
+        cluster_clock: ctx.cluster_clock.clone(),
         lease_ms: timing.lease_ms,
     };
-    actor::spawn_vital("takeover", stop.clone(), takeovers.run());
-    actor::spawn_vital("succession", stop.clone(), election::run(cluster, lookout.clone()));
-    actor::spawn_vital("links-watch", stop.clone(), lookout.clone().follow(links.peers()));
-    actor::spawn_vital("detour", stop.clone(), detour(mesh.clone(), shared.cluster.clone(), lookout.clone()));
-    actor::spawn_vital("sessions", stop.clone(), look(mesh.clone(), links));
-    let marks = mirrored::send(
-        shared.marks.clone(),
-        shared.cluster.clone(),
+    actor::spawn_critical("takeover", stop.clone(), takeovers.run());
+    actor::spawn_critical("succession", stop.clone(), election::run(cluster, peer_monitor.clone()));
+    actor::spawn_critical("links-watch", stop.clone(), peer_monitor.clone().follow_links(links.peers()));
+    actor::spawn_critical(
+        "detour",
+        stop.clone(),
+        maintain_detour(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()),
+    );
+    actor::spawn_critical("sessions", stop.clone(), refresh_sessions(mesh.clone(), links));
+    let checkpoints = mirrored::send(
+        ctx.checkpoints.clone(),
+        ctx.cluster.clone(),
         worker,
         mesh.clone(),
-        shared.lookout.clone(),
+        ctx.monitor.clone(),
     );
-    actor::spawn_vital("mirrored-marks", stop.clone(), marks);
-    actor::spawn_vital("lifeline", stop.clone(), watch(shared.observe.clone(), mesh, lookout));
+    actor::spawn_critical("mirrored-marks", stop.clone(), checkpoints);
+    actor::spawn_critical("lifeline", stop.clone(), export_metrics(ctx.observe.clone(), mesh, peer_monitor));
     Ok(())
 }
 
-/// Lets the mesh take up a session as soon as its connection is there.
-async fn look(mesh: Mesh, links: Arc<dyn Lines>) {
+/// Makes the mesh adopt a session as soon as its connection is established.
+async fn refresh_sessions(mesh: Mesh, links: Arc<dyn PeerLinks>) {
     let mut peers = links.peers();
     while peers.changed().await.is_ok() {
-        mesh.look();
+        mesh.refresh();
     }
 }
 
-/// A packet for an owner that we do not hear goes by the leader, who has given the segment to a node that it hears: in a
-/// network that is broken in parts, the holder of the service addresses need not reach every owner. Not heard counts as not
-/// reached, and the detour is one of the two hops that a packet has: a planned move in such a network may lose some.
-async fn detour(mesh: Mesh, cluster: Cluster, lookout: Lookout) {
-    let mut news = lookout.news();
-    let mut every = tokio::time::interval(DETOUR_EVERY);
+/// Routes packets for a silent owner through the leader, which assigns segments only to nodes that it hears. In a
+/// partial partition, the holder of the service addresses may not reach every owner. A silent node is assumed to be
+/// unreachable. The detour uses one of a packet's two hops, so a migration in such a network may lose packets.
+async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor) {
+    let mut changes = peer_monitor.subscribe();
+    let mut ticker = tokio::time::interval(DETOUR_INTERVAL);
     loop {
         tokio::select! {
-            _ = every.tick() => {}
-            _ = news.changed() => {}
+            _ = ticker.tick() => {}
+            _ = changes.changed() => {}
         }
         let (me, state, leader) = (cluster.node(), cluster.state(), cluster.status().leader);
-        let is_heard = |node: NodeId| lookout.verdict(node) == Some(Verdict::Alive);
+        let is_heard = |node: NodeId| peer_monitor.state(node) == Some(PeerState::Alive);
         let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
         mesh.set_detour(Detour {
-            unheard: others.filter(|node| !is_heard(*node)).collect(),
-            by: leader.filter(|leader| is_heard(*leader)),
+            unreachable: others.filter(|node| !is_heard(*node)).collect(),
+            via: leader.filter(|leader| is_heard(*leader)),
         });
     }
 }
 
-/// Brings what is counted here into the metrics.
-async fn watch(observe: Observe, mesh: Mesh, lookout: Lookout) {
-    let mut every = tokio::time::interval(WATCH_EVERY);
+/// Exports the mesh's drop counters and the false suspicions as metrics.
+async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor) {
+    let mut ticker = tokio::time::interval(METRICS_INTERVAL);
     let (mut dropped, mut suspected) = (BTreeMap::new(), 0);
     loop {
-        every.tick().await;
+        ticker.tick().await;
         let metrics = observe.metrics();
         for (reason, now) in mesh.drops() {
             let before = dropped.insert(reason, now).unwrap_or(0);
@@ -172,32 +177,32 @@ async fn watch(observe: Observe, mesh: Mesh, lookout: Lookout) {
                 metrics.esp_dropped(reason, now - before);
             }
         }
-        let now = lookout.false_suspicions();
+        let now = peer_monitor.false_suspicions();
         metrics.false_suspicions.inc_by(now - std::mem::replace(&mut suspected, now));
     }
 }
 
-/// Members from the applied state, sessions from the links.
-struct Wired {
+/// Supplies the mesh with members from the applied state and sessions from the links.
+struct ClusterKeys {
     cluster: WeakCluster,
-    links: Arc<dyn Lines>,
+    links: Arc<dyn PeerLinks>,
 }
 
-impl Keys for Wired {
+impl KeySource for ClusterKeys {
     fn peers(&self) -> Vec<(NodeId, SocketAddr)> {
         let Some(cluster) = self.cluster.upgrade() else { return Vec::new() };
         let (me, state) = (cluster.node(), cluster.state());
         let others = state.members().iter().filter(|member| member.id != me);
-        // `advertise` is an address with a port; another form would be of a later version, and is not reached.
+        // `advertise` is an IP address with a port. Skip any other form, which would come from a later release.
         others.filter_map(|member| Some((member.id, member.address.parse().ok()?))).collect()
     }
 
-    fn to(&self, node: NodeId) -> Option<Session> {
+    fn outgoing(&self, node: NodeId) -> Option<Session> {
         let session = self.links.session_to(node)?;
         Some(Session { id: session.id, node, secret: session.key.clone() })
     }
 
-    fn from(&self, id: u64) -> Option<Session> {
+    fn incoming(&self, id: u64) -> Option<Session> {
         let session = self.links.session(id)?;
         Some(Session { id, node: session.node, secret: session.key.clone() })
     }

@@ -10,10 +10,10 @@ const FEATURES: [(&str, bool); 3] = [
     ("next-version", raft::NEXT_VERSION_COMPILED_IN),
 ];
 
-/// Whether this build has any fault injection.
+/// True if this build has any fault injection.
 pub const COMPILED_IN: bool = FEATURES[0].1 || FEATURES[1].1 || FEATURES[2].1;
 
-/// The names of the fault injection features in this build; empty in an ordinary build.
+/// Returns the names of the fault injection features in this build; empty in an ordinary build.
 pub fn features() -> Vec<String> {
     FEATURES.iter().filter(|(_, enabled)| *enabled).map(|(name, _)| (*name).to_owned()).collect()
 }

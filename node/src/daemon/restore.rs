@@ -1,4 +1,5 @@
-//! The daemon's part in surviving a restored disk (`docs/restore.md`): where the high-water mark is kept, and the health codes.
+//! The daemon's support for restored disks (`docs/restore.md`): the location of the high-water mark, and the health
+//! codes.
 
 use std::path::{Path, PathBuf};
 
@@ -9,12 +10,12 @@ use crate::config::NodeConfig;
 use crate::config::node_toml::CONTROL_SOCKET;
 use crate::observe::{HealthCode, Observe};
 
-/// The directory of the control socket; that of the default socket if a copy of `data_dir` would include it.
+/// Returns the control socket's directory, or the default socket's if a copy of `data_dir` would include it.
 pub fn mark_dir(config: &NodeConfig) -> PathBuf {
-    outside(&config.data_dir, &config.control_socket)
+    dir_outside(&config.data_dir, &config.control_socket)
 }
 
-fn outside(data_dir: &Path, socket: &Path) -> PathBuf {
+fn dir_outside(data_dir: &Path, socket: &Path) -> PathBuf {
     let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let dir_of = |socket: &Path| resolved(&socket.with_file_name("."));
     let dir = dir_of(socket);
@@ -50,9 +51,9 @@ mod tests {
         let (data, link) = (root.join("data"), root.join("link"));
         std::fs::create_dir(&data).unwrap();
         std::os::unix::fs::symlink(&data, &link).unwrap();
-        assert_eq!(outside(&data, &root.join("control.sock")), root);
+        assert_eq!(dir_outside(&data, &root.join("control.sock")), root);
         for socket in [data.join("control.sock"), data.join("run/control.sock"), link.join("control.sock")] {
-            assert!(outside(&data, &socket).ends_with("run/pontoon"), "{socket:?}");
+            assert!(dir_outside(&data, &socket).ends_with("run/pontoon"), "{socket:?}");
         }
     }
 }

@@ -11,39 +11,39 @@ use raft::transport::TlsLinks;
 use super::restore;
 use crate::cluster::mesh;
 use crate::config::{self, NodeConfig};
-use crate::datapath::{self, Carries, Handle, Port, Reports, SeenByAll, Worker};
-use crate::error::{Fault, StartError};
+use crate::datapath::{self, DatapathHandle, Port, PortKind, Reports, SharedMacSides, Worker};
+use crate::error::{StartError, UserError};
 use crate::io::{EspSocket, OpenError, TunDevice, TunOptions, UdpSocket};
 use crate::runtime::RaftRuntime;
 use crate::steering;
 
-/// How long what a killed process has left in the kernel may be in our way, and how often it is looked at.
-const PREDECESSOR_GONE_WITHIN: Duration = Duration::from_secs(2);
+/// Time to wait for the kernel to release a killed predecessor's device and sockets, retrying at `RETRY_INTERVAL`.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The packet side, once the process before this one is wholly gone. The kernel takes its device and sockets away
-/// only some milliseconds after a `kill -9` has returned, and a supervisor starts us faster than that.
-pub(super) async fn packet_side(config: &NodeConfig) -> Result<(Handle, Reports), StartError> {
-    let deadline = tokio::time::Instant::now() + PREDECESSOR_GONE_WITHIN;
+/// Starts the datapath, retrying while the previous process's resources are in use. The kernel releases its TUN device
+/// and sockets a few milliseconds after `kill -9` returns, and a supervisor may restart the daemon sooner.
+pub(super) async fn start_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
+    let deadline = tokio::time::Instant::now() + PREDECESSOR_TIMEOUT;
     loop {
-        match open_packet_side(config) {
+        match open_datapath(config) {
             Err(error) if error.is_in_use() && tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             opened => return opened,
         }
     }
 }
 
-/// The TUN and the sockets of all service addresses, and the worker that owns them.
-fn open_packet_side(config: &NodeConfig) -> Result<(Handle, Reports), StartError> {
+/// Opens the TUN device and the sockets of all service addresses, and starts the worker that owns them.
+fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
     let mtu = steering::MTU_DEFAULT as u16;
     let tun = TunDevice::open(&TunOptions::new(&config.tun, mtu))
         .map_err(|OpenError { source, .. }| StartError::tun(&config.tun, source))?;
     let mut ports = Vec::new();
     for address in &config.outside.addresses {
-        for (port, carries) in [(PORT_IKE, Carries::Ike), (PORT_NAT_T, Carries::NatT)] {
+        for (port, carries) in [(PORT_IKE, PortKind::Ike), (PORT_NAT_T, PortKind::NatT)] {
             let local = SocketAddr::new(address.ip, port);
             let socket = UdpSocket::open(local)
                 .map_err(|OpenError { source, .. }| StartError::bind(local, "udp", source))?;
@@ -57,22 +57,23 @@ fn open_packet_side(config: &NodeConfig) -> Result<(Handle, Reports), StartError
             },
             _ => StartError::bind(local, "esp", source),
         })?;
-        ports.push(Port::new(local, Carries::Esp, Box::new(socket)));
+        ports.push(Port::new(local, PortKind::Esp, Box::new(socket)));
     }
-    let failed = |source| StartError::Io { doing: "cannot start the packet worker".into(), source };
+    let failed = |source| StartError::Io { operation: "cannot start the datapath worker".into(), source };
     let is_shared = |link: &config::Link| link.steering == config::Steering::SharedMac;
-    let seen_by_all = SeenByAll { outside: is_shared(&config.outside), inside: is_shared(&config.inside) };
+    let shared_mac =
+        SharedMacSides { outside: is_shared(&config.outside), inside: is_shared(&config.inside) };
     let (handle, reports, _threads) =
-        datapath::start(vec![Worker { ports, inside: Box::new(tun), seen_by_all }]).map_err(failed)?;
+        datapath::start(vec![Worker { ports, inside: Box::new(tun), shared_mac }]).map_err(failed)?;
     Ok((handle, reports))
 }
 
-/// The links to the other nodes, listening where these expect this one, and the port for datagrams.
+/// Binds the TLS listener and the mesh socket on the `advertise` address.
 pub(super) async fn listen(
     config: &NodeConfig,
     raft: &RaftRuntime,
-) -> Result<(TlsLinks, mesh::Port), StartError> {
-    let deadline = tokio::time::Instant::now() + PREDECESSOR_GONE_WITHIN;
+) -> Result<(TlsLinks, mesh::MeshPort), StartError> {
+    let deadline = tokio::time::Instant::now() + PREDECESSOR_TIMEOUT;
     loop {
         let (address, timing) = (config.advertise, config.timing.raft);
         let bound = async {
@@ -82,16 +83,17 @@ pub(super) async fn listen(
         };
         match bound.await {
             Err(error) if error.is_in_use() && tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             bound => return bound,
         }
     }
 }
 
-pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::Port, StartError> {
+pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::MeshPort, StartError> {
     let advertise = config.advertise;
-    mesh::Port::open(advertise).map_err(|OpenError { source, .. }| StartError::bind(advertise, "udp", source))
+    mesh::MeshPort::open(advertise)
+        .map_err(|OpenError { source, .. }| StartError::bind(advertise, "udp", source))
 }
 
 pub(super) fn options(config: &NodeConfig, links: &TlsLinks) -> Options {
@@ -122,55 +124,55 @@ pub(crate) fn steering_config(config: &NodeConfig) -> steering::Config {
     steering::Config {
         tun: config.tun.clone(),
         mtu: steering::MTU_DEFAULT,
-        between: Some(config.advertise.ip()),
+        cluster_address: Some(config.advertise.ip()),
         outside: side(&config.outside),
         inside: side(&config.inside),
     }
 }
 
-pub(super) fn steering_fault(error: steering::SteeringError) -> Fault {
-    let fault = Fault::failed(error.to_string());
+pub(super) fn steering_error(error: steering::SteeringError) -> UserError {
+    let fault = UserError::failed(error.to_string());
     match error.fix() {
-        Some(fix) => fault.attempt(fix),
+        Some(fix) => fault.hint(fix),
         None => fault,
     }
 }
 
-pub(crate) fn open_fault(config: &NodeConfig, error: raft::OpenError) -> Fault {
+pub(crate) fn open_error(config: &NodeConfig, error: raft::OpenError) -> UserError {
     use raft::store::StoreError;
     let path = config.data_dir.clone();
     match error {
-        raft::OpenError::Store(StoreError::Io { source, .. }) if fills_the_disk(&source) => {
-            StartError::DiskFull { path }.fault()
+        raft::OpenError::Store(StoreError::Io { source, .. }) if is_disk_full(&source) => {
+            StartError::DiskFull { path }.user_error()
         }
-        raft::OpenError::Store(StoreError::InUse { .. }) => StartError::DataDirInUse { path }.fault(),
+        raft::OpenError::Store(StoreError::InUse { .. }) => StartError::DataDirInUse { path }.user_error(),
         raft::OpenError::Store(StoreError::Damaged { what, .. } | StoreError::Quarantined { what, .. }) => {
-            StartError::DataDirDamaged { path, detail: what }.fault()
+            StartError::DataDirDamaged { path, detail: what }.user_error()
         }
         raft::OpenError::Store(error) => {
             let fix = error.remedy();
-            Fault::failed(format!("the data directory {} cannot be used", path.display()))
+            UserError::failed(format!("the data directory {} cannot be used", path.display()))
                 .why(error)
-                .attempt(fix)
+                .hint(fix)
         }
-        other => Fault::failed("the cluster state cannot be opened").why(other),
+        other => UserError::failed("the cluster state cannot be opened").why(other),
     }
 }
 
-pub(super) fn fatal_fault(config: &NodeConfig, fatal: raft::Fatal) -> Fault {
+pub(super) fn fatal_error(config: &NodeConfig, fatal: raft::Fatal) -> UserError {
     use raft::store::StoreError;
     match fatal {
-        raft::Fatal::Store(StoreError::Io { source, .. }) if fills_the_disk(&source) => {
-            StartError::DiskFull { path: config.data_dir.clone() }.fault()
+        raft::Fatal::Store(StoreError::Io { source, .. }) if is_disk_full(&source) => {
+            StartError::DiskFull { path: config.data_dir.clone() }.user_error()
         }
-        raft::Fatal::Store(error @ StoreError::Outgrown { .. }) => {
-            Fault::failed("this node has stopped").attempt(error.remedy()).why(error)
+        raft::Fatal::Store(error @ StoreError::SoftwareTooOld { .. }) => {
+            UserError::failed("this node has stopped").hint(error.remedy()).why(error)
         }
-        other => StartError::Log { detail: other.to_string() }.fault(),
+        other => StartError::Log { detail: other.to_string() }.user_error(),
     }
 }
 
-fn fills_the_disk(error: &std::io::Error) -> bool {
+fn is_disk_full(error: &std::io::Error) -> bool {
     use std::io::ErrorKind;
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
 }

@@ -1,7 +1,7 @@
-//! What others may read while packets pass: totals and drops by reason.
+//! Worker statistics that other threads can read: totals, and drops by reason.
 //!
-//! A worker counts in plain integers of its own and writes them here once per lap; it is the only writer, so a store is
-//! enough. Readers take the difference to what they saw last.
+//! A worker counts in private integers and publishes them here once per loop iteration. It is the only writer, so a
+//! plain store suffices. Readers compute the difference from their last reading.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -22,19 +22,19 @@ const RELAY: usize = RelayDrop::ALL.len();
 #[derive(Debug)]
 pub struct Counters {
     pub packets_in: AtomicU64,
-    /// Octets of inner packets.
+    /// Bytes of inner packets.
     pub octets_in: AtomicU64,
     pub packets_out: AtomicU64,
     pub octets_out: AtomicU64,
     pub ike_in: AtomicU64,
     pub ike_out: AtomicU64,
-    /// Times that a packet had to wait for a grant.
+    /// Number of times that a packet had to wait for a block of sequence numbers.
     pub block_waits: AtomicU64,
-    /// Packets that wait for one now.
+    /// Packets currently waiting for such a block.
     pub waiting: AtomicU64,
-    /// Packets passed on to the owner of their segment.
+    /// Packets relayed to the owner of their segment.
     pub relayed: AtomicU64,
-    /// Packets of other nodes for which the worker had no room. Counted by who brings them.
+    /// Relayed packets dropped because the worker's queue was full. Incremented by the producer.
     pub relay_lost: Arc<AtomicU64>,
     esp: [AtomicU64; ESP],
     wire: [AtomicU64; WIRE],
@@ -63,9 +63,9 @@ impl Default for Counters {
     }
 }
 
-/// What a worker counts during a lap; never reset.
+/// A worker's private, cumulative counters.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct LocalCounters {
     pub packets_in: u64,
     pub octets_in: u64,
     pub packets_out: u64,
@@ -76,11 +76,11 @@ pub(super) struct Tally {
     pub relayed: u64,
     pub wire: [u64; WIRE],
     pub relay: [u64; RELAY],
-    /// What the table has not counted itself.
+    /// ESP drops that the table does not count itself.
     pub drops: ipsec::esp::Drops,
 }
 
-impl Tally {
+impl LocalCounters {
     pub fn count_wire(&mut self, reason: wire::DropReason) {
         self.wire[reason as usize] += 1;
     }
@@ -91,24 +91,24 @@ impl Tally {
 }
 
 impl Counters {
-    pub(super) fn publish(&self, tally: &Tally, waiting: usize, esp: &ipsec::esp::Drops) {
+    pub(super) fn publish(&self, stats: &LocalCounters, waiting: usize, esp: &ipsec::esp::Drops) {
         for (shared, own) in [
-            (&self.packets_in, tally.packets_in),
-            (&self.octets_in, tally.octets_in),
-            (&self.packets_out, tally.packets_out),
-            (&self.octets_out, tally.octets_out),
-            (&self.ike_in, tally.ike_in),
-            (&self.ike_out, tally.ike_out),
-            (&self.block_waits, tally.block_waits),
+            (&self.packets_in, stats.packets_in),
+            (&self.octets_in, stats.octets_in),
+            (&self.packets_out, stats.packets_out),
+            (&self.octets_out, stats.octets_out),
+            (&self.ike_in, stats.ike_in),
+            (&self.ike_out, stats.ike_out),
+            (&self.block_waits, stats.block_waits),
             (&self.waiting, waiting as u64),
-            (&self.relayed, tally.relayed),
+            (&self.relayed, stats.relayed),
         ] {
             shared.store(own, Relaxed);
         }
-        for (shared, own) in self.wire.iter().zip(tally.wire) {
+        for (shared, own) in self.wire.iter().zip(stats.wire) {
             shared.store(own, Relaxed);
         }
-        for (shared, own) in self.relay.iter().zip(tally.relay) {
+        for (shared, own) in self.relay.iter().zip(stats.relay) {
             shared.store(own, Relaxed);
         }
         for (reason, own) in esp.iter() {
@@ -116,7 +116,7 @@ impl Counters {
         }
     }
 
-    /// The drops of sockets and device, summed up by the caller.
+    /// Publishes the drops of the sockets and the TUN device, as summed by the caller.
     pub(super) fn publish_io(&self, drops: &io::Drops) {
         for (reason, own) in drops.iter() {
             self.io[reason as usize].store(own, Relaxed);
@@ -131,7 +131,7 @@ impl Counters {
         self.esp[reason as usize].load(Relaxed)
     }
 
-    /// Every reason of every layer with its label.
+    /// Returns the label and count of every drop reason of every layer.
     pub fn drops(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let esp = DropReason::ALL.iter().map(|reason| reason.label()).zip(&self.esp);
         let wire = wire::DropReason::ALL.iter().map(|reason| reason.name()).zip(&self.wire);
@@ -141,21 +141,21 @@ impl Counters {
         esp.chain(wire).chain(io).chain(relay).chain(lost).map(|(label, count)| (label, count.load(Relaxed)))
     }
 
-    /// Adds what happened since the last call to the metrics. `seen` is the caller's memory of that call.
-    pub fn export(&self, metrics: &Metrics, seen: &mut Seen) {
-        let mut grown = |place: usize, now: u64| {
-            let before = std::mem::replace(&mut seen.0[place], now);
+    /// Adds the increase since the last call to the metrics. `previous` holds the values of that call.
+    pub fn export(&self, metrics: &Metrics, previous: &mut CounterSnapshot) {
+        let mut delta = |index: usize, now: u64| {
+            let before = std::mem::replace(&mut previous.0[index], now);
             now.wrapping_sub(before)
         };
-        let packets_in = grown(0, self.packets_in.load(Relaxed));
-        metrics.esp(Direction::In, packets_in, grown(1, self.octets_in.load(Relaxed)));
-        let packets_out = grown(2, self.packets_out.load(Relaxed));
-        metrics.esp(Direction::Out, packets_out, grown(3, self.octets_out.load(Relaxed)));
-        metrics.esp_block_waits.inc_by(grown(4, self.block_waits.load(Relaxed)));
+        let packets_in = delta(0, self.packets_in.load(Relaxed));
+        metrics.esp(Direction::In, packets_in, delta(1, self.octets_in.load(Relaxed)));
+        let packets_out = delta(2, self.packets_out.load(Relaxed));
+        metrics.esp(Direction::Out, packets_out, delta(3, self.octets_out.load(Relaxed)));
+        metrics.esp_block_waits.inc_by(delta(4, self.block_waits.load(Relaxed)));
         metrics.queue_length(Queue::Block, self.waiting.load(Relaxed) as usize);
-        metrics.esp_relayed_packets.inc_by(grown(5, self.relayed.load(Relaxed)));
-        for (place, (label, now)) in self.drops().enumerate() {
-            let dropped = grown(TOTALS + place, now);
+        metrics.esp_relayed_packets.inc_by(delta(5, self.relayed.load(Relaxed)));
+        for (index, (label, now)) in self.drops().enumerate() {
+            let dropped = delta(TOTALS + index, now);
             if dropped > 0 {
                 metrics.esp_dropped(label, dropped);
             }
@@ -163,16 +163,16 @@ impl Counters {
     }
 }
 
-/// What a reader of `Counters` saw last.
+/// The values that a reader of `Counters` last exported.
 #[derive(Clone, Debug)]
-pub struct Seen([u64; TOTALS + ESP + WIRE + IO + RELAY + 1]);
+pub struct CounterSnapshot([u64; TOTALS + ESP + WIRE + IO + RELAY + 1]);
 
-/// Totals that `export` tells besides the drops.
+/// Number of totals that `export` tracks besides the drops.
 const TOTALS: usize = 6;
 
-impl Default for Seen {
+impl Default for CounterSnapshot {
     fn default() -> Self {
-        Seen([0; TOTALS + ESP + WIRE + IO + RELAY + 1])
+        CounterSnapshot([0; TOTALS + ESP + WIRE + IO + RELAY + 1])
     }
 }
 
@@ -180,7 +180,7 @@ impl Default for Seen {
 mod tests {
     use super::*;
 
-    /// A label of two layers means one thing: an empty datagram, whether it has no UDP payload or nothing at all.
+    /// The only label that two layers share, `empty`, means an empty datagram in both.
     #[test]
     fn labels_of_all_layers_differ() {
         let counters = Counters::default();
@@ -193,16 +193,17 @@ mod tests {
 
     #[test]
     fn metrics_get_the_difference() {
-        let (counters, metrics, mut seen) = (Counters::default(), Metrics::new(), Seen::default());
+        let (counters, metrics, mut previous) =
+            (Counters::default(), Metrics::new(), CounterSnapshot::default());
         let mut drops = ipsec::esp::Drops::default();
-        let mut tally = Tally { packets_in: 3, ..Tally::default() };
+        let mut stats = LocalCounters { packets_in: 3, ..LocalCounters::default() };
         drops.add(DropReason::Replay, 2);
-        counters.publish(&tally, 0, &drops);
-        counters.export(&metrics, &mut seen);
-        tally.packets_in = 5;
-        counters.publish(&tally, 0, &drops);
-        counters.export(&metrics, &mut seen);
-        counters.export(&metrics, &mut seen);
+        counters.publish(&stats, 0, &drops);
+        counters.export(&metrics, &mut previous);
+        stats.packets_in = 5;
+        counters.publish(&stats, 0, &drops);
+        counters.export(&metrics, &mut previous);
+        counters.export(&metrics, &mut previous);
         let text = metrics.encode().unwrap();
         assert!(text.contains("pontoon_esp_packets_total{direction=\"in\"} 5"), "{text}");
         assert!(text.contains("pontoon_esp_dropped_packets_total{reason=\"replay\"} 2"), "{text}");

@@ -1,47 +1,49 @@
-//! ESP packets that come before their child is installed. Who has answered a request of ours may send on the child at once; the
-//! commit of that answer takes us some milliseconds more (RFC 7296, 2.8 has the responder ready first).
+//! Buffers ESP packets that arrive before their Child SA is installed. A peer may use the SA as soon as it has
+//! responded to this gateway's request, while committing that response takes a few more milliseconds (in RFC 7296, 2.8,
+//! the responder is ready first).
 //!
 //! ```text
-//!   our request leaves ─> Expect ─> packets for that SPI ─> kept ─┬─ Install ─> as if they had just come
-//!                                                                └─ refused, too late, too many ─> dropped, counted
+//!   request sent ─> Expect ─> packets for that SPI ─> buffered ─┬─ Install ─> processed as new arrivals
+//!                                                               └─ rejected, expired, overflow ─> dropped, counted
 //! ```
 //!
-//! An SPI is expected only while a committed request of ours names it, one for each IKE SA. Nothing is kept for any other.
+//! An SPI is expected only while a committed request names it, at most one per IKE SA. Other SPIs are not buffered.
 
 use std::collections::{HashMap, VecDeque};
 
 use ipsec::esp::DropReason;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 
-use super::relay::frame::{HOPS_MAX, Header, What};
+use super::relay::frame::{HOPS_MAX, Header, RelayPayload};
 use super::relay::inlet::Frames;
-use super::worker::Core;
+use super::worker::WorkerCore;
 use crate::io::clock::Clock;
 
-/// Packets that wait for one child: what a peer sends in a moment, before it has an answer to any of it.
+/// Maximum packets per Child SA: the burst that a peer sends before it receives any reply.
 const PACKETS_MAX: usize = 64;
 
-/// All that one worker keeps.
-const OCTETS_MAX: usize = 1 << 20;
+/// Maximum buffered bytes per worker.
+const BYTES_MAX: usize = 1 << 20;
 
-/// A commit takes milliseconds; what has waited longer is of no use to its receiver.
-const KEPT_MS: u64 = 500;
+/// Maximum buffering time. A commit takes milliseconds, and older packets are useless to their receiver.
+const MAX_AGE_MS: u64 = 500;
 
 #[derive(Debug, Default)]
-pub(super) struct Early {
-    expected: HashMap<ChildSpi, Line>,
-    /// What was expected last for each IKE SA.
+pub(super) struct EarlyPackets {
+    expected: HashMap<ChildSpi, PacketQueue>,
+    /// The SPI most recently expected for each IKE SA.
     by_ike: HashMap<Spi, ChildSpi>,
-    octets: usize,
+    bytes: usize,
     packets: usize,
     released: Vec<Frames>,
 }
 
-/// Frames as they go between nodes, with when they came: the header tells from where.
-type Line = VecDeque<(Millis, Box<[u8]>)>;
+/// Buffered packets with their arrival times, encoded as relay frames so that the header records their origin.
+type PacketQueue = VecDeque<(Millis, Box<[u8]>)>;
 
-impl Early {
-    /// The child that the peer of an IKE SA may send on from now on, as far as we know; how many packets are lost by that.
+impl EarlyPackets {
+    /// Sets the Child SA on which the peer of `ike` may start sending. Returns the number of packets discarded for the
+    /// previous one.
     pub fn expect(&mut self, ike: Spi, child: Option<ChildSpi>) -> u64 {
         let before = match child {
             Some(child) => self.by_ike.insert(ike, child),
@@ -56,30 +58,30 @@ impl Early {
         before.map_or(0, |before| self.take(before).len() as u64)
     }
 
-    pub fn wants(&self, child: ChildSpi) -> bool {
+    pub fn is_expected(&self, child: ChildSpi) -> bool {
         !self.expected.is_empty() && self.expected.contains_key(&child)
     }
 
-    /// False: there is no room.
-    fn keep(&mut self, child: ChildSpi, now: Millis, frame: Box<[u8]>) -> bool {
-        let Some(line) = self.expected.get_mut(&child) else { return false };
-        let fits = line.len() < PACKETS_MAX && self.octets + frame.len() <= OCTETS_MAX;
+    /// Buffers a frame. Returns false if there is no room.
+    fn push(&mut self, child: ChildSpi, now: Millis, frame: Box<[u8]>) -> bool {
+        let Some(queue) = self.expected.get_mut(&child) else { return false };
+        let fits = queue.len() < PACKETS_MAX && self.bytes + frame.len() <= BYTES_MAX;
         if fits {
-            self.octets += frame.len();
+            self.bytes += frame.len();
             self.packets += 1;
-            line.push_back((now, frame));
+            queue.push_back((now, frame));
         }
         fits
     }
 
-    /// The child is installed, or another node serves it: its packets go their way.
+    /// Releases the packets of a Child SA that is now installed, or that another node serves.
     pub fn release(&mut self, child: ChildSpi) {
-        if !self.wants(child) {
+        if !self.is_expected(child) {
             return;
         }
         let mut frames = Frames::default();
         for (_, frame) in self.take(child) {
-            // Less than a batch of another node may have.
+            // `PACKETS_MAX` frames always fit in one relay batch.
             frames.add(&frame);
         }
         if !frames.ranges.is_empty() {
@@ -87,7 +89,7 @@ impl Early {
         }
     }
 
-    /// The same for all of a segment, which is none of ours any more.
+    /// Releases all packets of a segment that this node no longer serves.
     pub fn release_segment(&mut self, segment: Segment) {
         let own: Vec<ChildSpi> =
             self.expected.keys().filter(|spi| spi.segment() == segment).copied().collect();
@@ -95,57 +97,64 @@ impl Early {
         self.by_ike.retain(|ike, _| ike.segment() != segment);
     }
 
-    /// What was let go of since the last call.
+    /// Returns the packets released since the last call.
     pub fn take_released(&mut self) -> Vec<Frames> {
         std::mem::take(&mut self.released)
     }
 
-    /// Throws away what waited too long; how many.
+    /// Discards expired packets and returns their number.
     pub fn expire(&mut self, now: Millis) -> u64 {
-        self.drop_until(|since| now.since(since) >= KEPT_MS)
+        self.drop_while(|since| now.since(since) >= MAX_AGE_MS)
     }
 
-    /// Throws all packets away; how many. What is expected still is.
+    /// Discards all packets and returns their number. The SPIs remain expected.
     pub fn clear(&mut self) -> u64 {
-        self.drop_until(|_| true)
+        self.drop_while(|_| true)
     }
 
     pub fn is_idle(&self) -> bool {
         self.packets == 0
     }
 
-    fn drop_until(&mut self, is_over: impl Fn(Millis) -> bool) -> u64 {
+    fn drop_while(&mut self, is_expired: impl Fn(Millis) -> bool) -> u64 {
         let before = self.packets;
         if before == 0 {
             return 0;
         }
-        for line in self.expected.values_mut() {
-            while let Some((_, frame)) = line.pop_front_if(|(since, _)| is_over(*since)) {
-                self.octets -= frame.len();
+        for queue in self.expected.values_mut() {
+            while let Some((_, frame)) = queue.pop_front_if(|(since, _)| is_expired(*since)) {
+                self.bytes -= frame.len();
                 self.packets -= 1;
             }
         }
         (before - self.packets) as u64
     }
 
-    fn take(&mut self, child: ChildSpi) -> Line {
-        let line = self.expected.remove(&child).unwrap_or_default();
-        self.octets -= line.iter().map(|(_, frame)| frame.len()).sum::<usize>();
-        self.packets -= line.len();
-        line
+    fn take(&mut self, child: ChildSpi) -> PacketQueue {
+        let queue = self.expected.remove(&child).unwrap_or_default();
+        self.bytes -= queue.iter().map(|(_, frame)| frame.len()).sum::<usize>();
+        self.packets -= queue.len();
+        queue
     }
 }
 
-impl<C: Clock> Core<C> {
-    /// Keeps a packet whose child is expected, and not there yet.
-    pub fn keep_early(&mut self, child: ChildSpi, now: Millis, what: What, tos: u8, packet: &[u8]) {
+impl<C: Clock> WorkerCore<C> {
+    /// Buffers a packet whose Child SA is expected but not yet installed.
+    pub fn buffer_early(
+        &mut self,
+        child: ChildSpi,
+        now: Millis,
+        payload: RelayPayload,
+        tos: u8,
+        packet: &[u8],
+    ) {
         let segment = child.segment();
         let Some(epoch) = self.table.served(segment) else {
-            return self.tally.drops.count(DropReason::NotOwner);
+            return self.stats.drops.count(DropReason::NotOwner);
         };
-        let header = Header { what, hops: HOPS_MAX, tos, segment, epoch };
-        if !self.early.keep(child, now, header.frame(packet)) {
-            self.tally.drops.count(DropReason::UnknownSpi);
+        let header = Header { payload, hops: HOPS_MAX, tos, segment, epoch };
+        if !self.early.push(child, now, header.frame(packet)) {
+            self.stats.drops.count(DropReason::UnknownSpi);
         }
     }
 }

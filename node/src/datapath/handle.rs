@@ -1,4 +1,4 @@
-//! The control side's end of the datapath.
+//! The control side's handle to the datapath workers.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,222 +11,232 @@ use ipsec::types::{ChildSpi, EspSeq, Segment};
 use tokio::sync::mpsc;
 
 use super::counters::Counters;
-use super::message::{Order, Report};
+use super::message::{WorkerCommand, WorkerReport};
 use super::ports::Port;
 use super::relay::{Inlet, inlet};
-use super::worker::{Lap, Next, Queues, Sources};
+use super::worker::{EventLoop, Next, Queues, Sources};
 use crate::datapath::lease::Lease;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::{Inside, Poller, Waker};
 
-/// Batches of orders that may wait for one worker; who orders more waits.
-const ORDERS_MAX: usize = 1_024;
+/// Capacity of a worker's queue, in batches of commands. Senders wait when it is full.
+const COMMANDS_MAX: usize = 1_024;
 
-/// Reports that may wait for the control side. Events wait in the worker when it is full; IKE messages are dropped.
+/// Capacity of the report queue. When it is full, events wait in the worker and IKE messages are dropped.
 pub(super) const REPORTS_MAX: usize = 1_024;
 
-/// What one worker thread owns.
+/// The sockets and TUN queue that one worker thread owns.
 pub struct Worker {
     pub ports: Vec<Port>,
     pub inside: Box<dyn Inside>,
-    pub seen_by_all: SeenByAll,
+    pub shared_mac: SharedMacSides,
 }
 
-/// On which sides every node is shown every packet (steering `shared-mac`), so that the owner needs nobody's help.
+/// The sides on which every node receives every packet (steering `shared-mac`), so that no relaying is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SeenByAll {
+pub struct SharedMacSides {
     pub outside: bool,
     pub inside: bool,
 }
 
-/// The reports of all workers. Ends when all have ended.
-pub type Reports = mpsc::Receiver<Report>;
+/// The reports of all workers. Closes when all workers have exited.
+pub type Reports = mpsc::Receiver<WorkerReport>;
 
-/// The worker has ended: its thread failed, or the process is stopping.
+/// The worker has exited: its thread failed, or the process is stopping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stopped;
 
-/// Gives orders to the workers. Clones share everything; when the last one goes, the workers end.
+/// A handle for sending commands to the workers. The workers exit when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Handle(Arc<Shared>);
+pub struct DatapathHandle(Arc<HandleState>);
 
 /// A handle that keeps no worker alive.
 #[derive(Clone, Debug)]
-pub struct WeakHandle(Weak<Shared>);
+pub struct WeakDatapathHandle(Weak<HandleState>);
 
 #[derive(Debug)]
-struct Shared {
-    workers: Vec<Line>,
+struct HandleState {
+    workers: Vec<WorkerChannel>,
     stats: Mutex<HashMap<ChildSpi, Arc<ChildStats>>>,
     inlet: Mutex<Option<Inlet>>,
     lease: Lease,
 }
 
-/// The line to one worker.
+/// The control side's channel to one worker.
 #[derive(Debug)]
-struct Line {
-    /// Taken when the handle goes, so that the queue is closed before the worker is woken.
-    orders: Option<mpsc::Sender<Vec<Order>>>,
+struct WorkerChannel {
+    /// Taken on drop, so that the queue is closed before the worker is woken.
+    commands: Option<mpsc::Sender<Vec<WorkerCommand>>>,
     waker: Waker,
     woken: Arc<AtomicBool>,
     counters: Arc<Counters>,
 }
 
 /// A worker that has no thread yet.
-pub struct Idle {
-    lap: Lap<SystemClock>,
+pub struct UnspawnedWorker {
+    event_loop: EventLoop<SystemClock>,
     poller: Poller,
     woken: Arc<AtomicBool>,
 }
 
-/// Starts a thread for each worker. They serve nothing until they are told to.
-pub fn start(workers: Vec<Worker>) -> std::io::Result<(Handle, Reports, Vec<JoinHandle<()>>)> {
-    let (handle, reports, idle) = prepare(workers)?;
-    let threads = idle.into_iter().enumerate().map(|(number, Idle { lap, poller, .. })| {
-        std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || lap.run(&poller))
-    });
+/// Starts a thread for each worker. Workers serve no segment until commanded to.
+pub fn start(workers: Vec<Worker>) -> std::io::Result<(DatapathHandle, Reports, Vec<JoinHandle<()>>)> {
+    let (handle, reports, unspawned) = prepare(workers)?;
+    let threads =
+        unspawned.into_iter().enumerate().map(|(number, UnspawnedWorker { event_loop, poller, .. })| {
+            std::thread::Builder::new()
+                .name(format!("worker-{number}"))
+                .spawn(move || event_loop.run(&poller))
+        });
     let threads: std::io::Result<Vec<_>> = threads.collect();
     Ok((handle, reports, threads?))
 }
 
-/// The workers without their threads, for who gives them their laps himself.
-pub fn prepare(workers: Vec<Worker>) -> std::io::Result<(Handle, Reports, Vec<Idle>)> {
+/// Creates the workers without threads, for callers that drive the event loops themselves.
+pub fn prepare(workers: Vec<Worker>) -> std::io::Result<(DatapathHandle, Reports, Vec<UnspawnedWorker>)> {
     let (report, reports) = mpsc::channel(REPORTS_MAX);
-    let (mut lines, mut ways, mut idle) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut channels, mut inlet_queues, mut unspawned) = (Vec::new(), Vec::new(), Vec::new());
     let lease = Lease::default();
     for worker in workers {
         let poller = Poller::new()?;
         let waker = poller.waker();
-        let (orders, queue) = mpsc::channel(ORDERS_MAX);
+        let (commands, queue) = mpsc::channel(COMMANDS_MAX);
         let (counters, woken) = (Arc::new(Counters::default()), Arc::new(AtomicBool::new(false)));
         let queues =
-            Queues { orders: queue, reports: report.clone(), woken: woken.clone(), lease: lease.clone() };
-        let (way, outlet) = inlet::way(waker.clone(), woken.clone(), counters.relay_lost.clone());
-        ways.push(way);
-        let lap = Lap::new(worker, SystemClock, counters.clone(), queues, outlet)?;
-        idle.push(Idle { lap, poller, woken: woken.clone() });
-        lines.push(Line { orders: Some(orders), waker, woken, counters });
+            Queues { commands: queue, reports: report.clone(), woken: woken.clone(), lease: lease.clone() };
+        let (inlet_queue, outlet) = inlet::channel(waker.clone(), woken.clone(), counters.relay_lost.clone());
+        inlet_queues.push(inlet_queue);
+        let event_loop = EventLoop::new(worker, SystemClock, counters.clone(), queues, outlet)?;
+        unspawned.push(UnspawnedWorker { event_loop, poller, woken: woken.clone() });
+        channels.push(WorkerChannel { commands: Some(commands), waker, woken, counters });
     }
-    let shared =
-        Shared { workers: lines, stats: Mutex::default(), inlet: Mutex::new(Some(Inlet::new(ways))), lease };
-    Ok((Handle(Arc::new(shared)), reports, idle))
+    let shared = HandleState {
+        workers: channels,
+        stats: Mutex::default(),
+        inlet: Mutex::new(Some(Inlet::new(inlet_queues))),
+        lease,
+    };
+    Ok((DatapathHandle(Arc::new(shared)), reports, unspawned))
 }
 
-impl Idle {
-    /// Somebody has given orders since the last lap.
+impl UnspawnedWorker {
+    /// Returns whether the worker was woken since its last iteration.
     pub fn is_woken(&self) -> bool {
         self.woken.load(Ordering::Acquire)
     }
 
-    /// One lap over everything that waits. Within how many milliseconds the next one is due, if there is no reason for it
-    /// before. An error means that a socket or the device is gone.
-    pub fn lap(&mut self) -> std::io::Result<Option<u32>> {
-        match self.lap.lap(Sources::All)? {
+    /// Runs one loop iteration over all sources. Returns the milliseconds until the next is due, unless input arrives
+    /// earlier. An error means that a socket or the TUN device is gone.
+    pub fn run_once(&mut self) -> std::io::Result<Option<u32>> {
+        match self.event_loop.run_once(Sources::All)? {
             Next::Wait(ms) => Ok(ms),
-            Next::End => Ok(None),
+            Next::Exit => Ok(None),
         }
     }
 }
 
-impl Handle {
-    /// Gives orders to the worker of `segment`: all of them together, in order. Waits for room in its queue.
-    pub async fn tell(&self, segment: Segment, orders: Vec<Order>) -> Result<(), Stopped> {
-        if orders.is_empty() {
+impl DatapathHandle {
+    /// Sends commands to the worker of `segment`, to be executed together and in order. Waits for room in its queue.
+    pub async fn send(&self, segment: Segment, commands: Vec<WorkerCommand>) -> Result<(), Stopped> {
+        if commands.is_empty() {
             return Ok(());
         }
-        self.forget_stats(&orders);
-        let line = &self.0.workers[usize::from(segment.0) % self.0.workers.len()];
-        line.orders.as_ref().ok_or(Stopped)?.send(orders).await.map_err(|_| Stopped)?;
-        line.wake();
+        self.forget_stats(&commands);
+        let channel = &self.0.workers[usize::from(segment.0) % self.0.workers.len()];
+        channel.commands.as_ref().ok_or(Stopped)?.send(commands).await.map_err(|_| Stopped)?;
+        channel.wake();
         Ok(())
     }
 
-    /// As `tell`, for who cannot wait. False: there is no room, and nothing of it will be done.
-    pub fn offer(&self, segment: Segment, orders: Vec<Order>) -> bool {
-        self.forget_stats(&orders);
-        let line = &self.0.workers[usize::from(segment.0) % self.0.workers.len()];
-        let taken = line.orders.as_ref().is_some_and(|queue| queue.try_send(orders).is_ok());
-        line.wake();
+    /// Like `send`, but does not wait. Returns false, and sends nothing, if the queue is full.
+    pub fn try_send(&self, segment: Segment, commands: Vec<WorkerCommand>) -> bool {
+        self.forget_stats(&commands);
+        let channel = &self.0.workers[usize::from(segment.0) % self.0.workers.len()];
+        let taken = channel.commands.as_ref().is_some_and(|queue| queue.try_send(commands).is_ok());
+        channel.wake();
         taken
     }
 
-    pub fn downgrade(&self) -> WeakHandle {
-        WeakHandle(Arc::downgrade(&self.0))
+    pub fn downgrade(&self) -> WeakDatapathHandle {
+        WeakDatapathHandle(Arc::downgrade(&self.0))
     }
 
-    /// What the workers look at before each write.
+    /// Returns the lease that the workers check before each write.
     pub fn lease(&self) -> &Lease {
         &self.0.lease
     }
 
-    /// Lets every worker look at its orders and at the lease.
+    /// Wakes every worker to check its commands and the lease.
     pub fn wake_all(&self) {
-        self.0.workers.iter().for_each(Line::wake);
+        self.0.workers.iter().for_each(WorkerChannel::wake);
     }
 
-    /// Gives the same kind of order to every worker.
-    pub async fn tell_all(&self, order: impl Fn() -> Order) -> Result<(), Stopped> {
-        self.tell_each(|_| vec![order()]).await
+    /// Sends one command, built by `command`, to every worker.
+    pub async fn broadcast(&self, command: impl Fn() -> WorkerCommand) -> Result<(), Stopped> {
+        self.send_each(|_| vec![command()]).await
     }
 
-    /// The counters of a child, new ones for a child not heard of before: to be put into its `Install`.
+    /// Returns a Child SA's counters for its `Install` command, creating them if necessary.
     pub fn stats(&self, child: ChildSpi) -> Arc<ChildStats> {
         self.lock_stats().entry(child).or_default().clone()
     }
 
-    /// The counters of a child that was installed.
+    /// Returns the counters of an installed Child SA.
     pub fn known_stats(&self, child: ChildSpi) -> Option<Arc<ChildStats>> {
         self.lock_stats().get(&child).cloned()
     }
 
-    /// How far each child has received.
-    pub fn edges(&self, mut tell: impl FnMut(ChildSpi, EspSeq)) {
+    /// Calls `visit` with the right edge of each Child SA's anti-replay window.
+    pub fn edges(&self, mut visit: impl FnMut(ChildSpi, EspSeq)) {
         for (&child, stats) in self.lock_stats().iter() {
-            tell(child, EspSeq(stats.edge.load(Ordering::Relaxed)));
+            visit(child, EspSeq(stats.edge.load(Ordering::Relaxed)));
         }
     }
 
-    /// Whether a child is served here, and `edge` is more than what counts as received on it.
+    /// Returns whether this node serves the Child SA and its window's right edge is below `edge`.
     pub fn is_behind(&self, child: ChildSpi, edge: EspSeq) -> bool {
         self.known_stats(child).is_some_and(|stats| stats.edge.load(Ordering::Relaxed) < edge.0)
     }
 
-    /// Whether a worker would write something now.
+    /// Returns whether the lease currently allows workers to write.
     pub fn holds_lease(&self) -> bool {
         self.0.lease.holds(SystemClock.now())
     }
 
-    /// Where the frames of other nodes go in. There is one, for whoever asks first.
+    /// Takes the inlet for frames from other nodes. Only the first call returns it.
     pub fn inlet(&self) -> Option<Inlet> {
         self.0.inlet.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// How many workers there are.
-    pub fn count(&self) -> usize {
+    /// Returns the number of workers.
+    pub fn worker_count(&self) -> usize {
         self.0.workers.len()
     }
 
-    /// Gives each worker orders of its own, by its place.
-    pub async fn tell_each(&self, mut orders: impl FnMut(usize) -> Vec<Order>) -> Result<(), Stopped> {
-        for (place, line) in self.0.workers.iter().enumerate() {
-            line.orders.as_ref().ok_or(Stopped)?.send(orders(place)).await.map_err(|_| Stopped)?;
-            line.wake();
+    /// Sends each worker the commands that `commands` builds for its index.
+    pub async fn send_each(
+        &self,
+        mut commands: impl FnMut(usize) -> Vec<WorkerCommand>,
+    ) -> Result<(), Stopped> {
+        for (index, channel) in self.0.workers.iter().enumerate() {
+            channel.commands.as_ref().ok_or(Stopped)?.send(commands(index)).await.map_err(|_| Stopped)?;
+            channel.wake();
         }
         Ok(())
     }
 
-    /// The counters of each worker.
+    /// Returns the counters of each worker.
     pub fn counters(&self) -> impl Iterator<Item = &Counters> + '_ {
-        self.0.workers.iter().map(|line| &*line.counters)
+        self.0.workers.iter().map(|channel| &*channel.counters)
     }
 
-    fn forget_stats(&self, orders: &[Order]) {
-        for order in orders {
-            match order {
-                Order::Remove { child } => {
+    fn forget_stats(&self, commands: &[WorkerCommand]) {
+        for command in commands {
+            match command {
+                WorkerCommand::Remove { child } => {
                     self.lock_stats().remove(child);
                 }
-                Order::Unserve { segment } | Order::Close { segment, .. } => {
+                WorkerCommand::Unserve { segment } | WorkerCommand::Close { segment, .. } => {
                     self.lock_stats().retain(|child, _| child.segment() != *segment)
                 }
                 _ => {}
@@ -239,14 +249,14 @@ impl Handle {
     }
 }
 
-impl WeakHandle {
-    pub fn upgrade(&self) -> Option<Handle> {
-        self.0.upgrade().map(Handle)
+impl WeakDatapathHandle {
+    pub fn upgrade(&self) -> Option<DatapathHandle> {
+        self.0.upgrade().map(DatapathHandle)
     }
 }
 
-impl Line {
-    /// One system call however many orders come before the worker looks.
+impl WorkerChannel {
+    /// Wakes the worker, with at most one system call per iteration of its loop.
     fn wake(&self) {
         if !self.woken.swap(true, Ordering::AcqRel) {
             self.waker.wake();
@@ -254,18 +264,18 @@ impl Line {
     }
 }
 
-impl Drop for Shared {
+impl Drop for HandleState {
     fn drop(&mut self) {
-        for line in &mut self.workers {
-            line.orders = None;
-            line.waker.wake();
+        for channel in &mut self.workers {
+            channel.commands = None;
+            channel.waker.wake();
         }
     }
 }
 
-impl fmt::Debug for Idle {
+impl fmt::Debug for UnspawnedWorker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Idle")
+        f.write_str("UnspawnedWorker")
     }
 }
 
@@ -277,7 +287,7 @@ impl fmt::Debug for Worker {
 
 impl fmt::Display for Stopped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the packet worker has ended")
+        f.write_str("the datapath worker has stopped")
     }
 }
 

@@ -1,15 +1,15 @@
-//! Packets for segments that are on their way to this node by a planned move: held, in order, until the segment is
-//! served here and its children are installed (`moves`).
+//! Holds packets, in order, for segments that are migrating to this node, until the segment is served here and its
+//! Child SAs are installed (`segment::migration`).
 //!
 //! ```text
-//!   Open ─> from sockets, from the device, from other nodes ─> held ─┬─ Release ─> as if they had just come
-//!                                                                   ├─ another node has it ─> passed on
-//!                                                                   └─ Abandon, too late, too much ─> dropped, counted
+//!   Open ─> from sockets, from the device, from other nodes ─> held ─┬─ Release ─> processed as new arrivals
+//!                                                                   ├─ another node owns it ─> relayed
+//!                                                                   └─ Abandon, expired, overflow ─> dropped, counted
 //! ```
 //!
-//! An ESP packet that the owner before us has processed too is known by the exact window. An inner packet carries no
-//! number: where both nodes see what the protected network sends, the one before us tells keyed digests of what it has
-//! forwarded since we opened, and we forward the difference.
+//! The migrated anti-replay window rejects ESP packets that the previous owner has already processed. Inner packets
+//! have no sequence number. Where both nodes receive the protected network's traffic, the previous owner therefore
+//! sends keyed digests of the packets that it forwarded since `Open`, and this node forwards the rest.
 
 use std::collections::HashMap;
 
@@ -17,22 +17,22 @@ use crypto::hash::sha256;
 use ipsec::types::{Epoch, Millis, Segment};
 use tokio::sync::oneshot;
 
-use super::relay::frame::{HOPS_MAX, Header, INNER_LEN, What};
+use super::relay::frame::{HOPS_MAX, Header, INNER_LEN, RelayPayload};
 use super::relay::inlet::Frames;
 
-/// All that one worker holds: some milliseconds of its rate.
-const OCTETS_MAX: usize = 16 << 20;
+/// Maximum held bytes per worker: a few milliseconds at full rate.
+const BYTES_MAX: usize = 16 << 20;
 
-/// A move takes milliseconds; what has waited longer is of no use to its receiver.
-const HELD_MS: u64 = 2_000;
+/// Maximum holding time. A migration takes milliseconds, and older packets are useless to their receiver.
+const MAX_AGE_MS: u64 = 2_000;
 
-/// Tells two inner packets apart, and equal ones together, without being the packet.
+/// A keyed hash that identifies an inner packet.
 pub type Digest = u64;
 
-/// Keys the digests of one move, so that nobody can choose packets that look alike.
+/// The digest key of one migration, which prevents an attacker from choosing colliding packets.
 pub type DigestKey = [u8; 32];
 
-/// What the owner before us has forwarded since we opened.
+/// Digests of the packets that the previous owner forwarded since `Open`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forwarded {
     pub key: DigestKey,
@@ -44,95 +44,97 @@ pub fn digest(key: &DigestKey, packet: &[u8]) -> Digest {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// The segments that are open, and what waits for them.
+/// The opened segments and their held packets.
 #[derive(Debug, Default)]
-pub(super) struct Held {
-    lines: HashMap<Segment, Line>,
-    octets: usize,
+pub(super) struct HeldPackets {
+    queues: HashMap<Segment, SegmentQueue>,
+    bytes: usize,
     released: Vec<Frames>,
-    /// Who waits until the kernel shows us what is for the opened segments, and nothing of it is thrown away.
+    /// Callers waiting until the kernel delivers the opened segments' packets and none are discarded.
     opened: Vec<(Segment, oneshot::Sender<()>)>,
 }
 
 #[derive(Debug)]
-struct Line {
+struct SegmentQueue {
     epoch: Epoch,
     since: Millis,
     packets: Vec<Packet>,
 }
 
-/// A frame as it goes between nodes: the header tells where it came from.
+/// A held packet, encoded as a relay frame so that the header records its origin.
 #[derive(Debug)]
 struct Packet {
     frame: Box<[u8]>,
-    /// From our own device: the owner before us may have seen it too.
+    /// Read from the local TUN device, so the previous owner may also have received it.
     seen_inside: bool,
 }
 
-impl Held {
+impl HeldPackets {
     pub fn open(&mut self, segment: Segment, epoch: Epoch, now: Millis, opened: oneshot::Sender<()>) {
-        self.lines.entry(segment).or_insert(Line { epoch, since: now, packets: Vec::new() }).epoch = epoch;
+        self.queues.entry(segment).or_insert(SegmentQueue { epoch, since: now, packets: Vec::new() }).epoch =
+            epoch;
         self.opened.push((segment, opened));
     }
 
-    /// The filters are in force, and there is a lease: whoever opened may be told.
-    pub fn tell_opened(&mut self, now: Millis) {
+    /// Notifies the callers of `open`. Called once the filters are in effect and the lease is valid.
+    pub fn notify_opened(&mut self, now: Millis) {
         for (segment, opened) in self.opened.drain(..) {
-            // What comes from now on may wait its whole time.
-            if let Some(line) = self.lines.get_mut(&segment) {
-                line.since = now;
+            // Restart the holding time.
+            if let Some(queue) = self.queues.get_mut(&segment) {
+                queue.since = now;
             }
-            // Who has given up waiting gives up the move, too.
+            // A caller that stopped waiting also abandons the migration.
             let _ = opened.send(());
         }
     }
 
-    pub fn wants(&self, segment: Segment) -> bool {
-        !self.lines.is_empty() && self.lines.contains_key(&segment)
+    pub fn is_open(&self, segment: Segment) -> bool {
+        !self.queues.is_empty() && self.queues.contains_key(&segment)
     }
 
-    /// True where the segment was to come under this epoch, or an earlier one.
+    /// Returns whether the segment was opened for this epoch or an earlier one.
     pub fn awaits(&self, segment: Segment, epoch: Epoch) -> bool {
-        self.lines.get(&segment).is_some_and(|line| line.epoch <= epoch)
+        self.queues.get(&segment).is_some_and(|queue| queue.epoch <= epoch)
     }
 
-    /// Keeps a packet that came to this node itself. False: there is no room.
-    pub fn hold(&mut self, segment: Segment, what: What, tos: u8, packet: &[u8]) -> bool {
-        let Some(epoch) = self.lines.get(&segment).map(|line| line.epoch) else { return false };
-        let header = Header { what, hops: HOPS_MAX, tos, segment, epoch };
-        self.keep(segment, header.frame(packet), what == What::Inner)
+    /// Holds a packet that this node received directly. Returns false if there is no room.
+    pub fn hold(&mut self, segment: Segment, payload: RelayPayload, tos: u8, packet: &[u8]) -> bool {
+        let Some(epoch) = self.queues.get(&segment).map(|queue| queue.epoch) else { return false };
+        let header = Header { payload, hops: HOPS_MAX, tos, segment, epoch };
+        self.push(segment, header.frame(packet), payload == RelayPayload::Inner)
     }
 
-    /// Keeps a frame of another node. False: there is no room, or it is of an epoch after the one that we open for.
+    /// Holds a relayed frame. Returns false if there is no room, or its epoch is later than the opened one.
     pub fn hold_frame(&mut self, header: &Header, frame: &[u8]) -> bool {
-        let ours = self.lines.get(&header.segment).is_some_and(|line| header.epoch <= line.epoch);
-        ours && self.keep(header.segment, frame.into(), false)
+        let ours = self.queues.get(&header.segment).is_some_and(|queue| header.epoch <= queue.epoch);
+        ours && self.push(header.segment, frame.into(), false)
     }
 
-    fn keep(&mut self, segment: Segment, frame: Box<[u8]>, seen_inside: bool) -> bool {
-        let Some(line) = self.lines.get_mut(&segment) else { return false };
-        let fits = self.octets + frame.len() <= OCTETS_MAX;
+    fn push(&mut self, segment: Segment, frame: Box<[u8]>, seen_inside: bool) -> bool {
+        let Some(queue) = self.queues.get_mut(&segment) else { return false };
+        let fits = self.bytes + frame.len() <= BYTES_MAX;
         if fits {
-            self.octets += frame.len();
-            line.packets.push(Packet { frame, seen_inside });
+            self.bytes += frame.len();
+            queue.packets.push(Packet { frame, seen_inside });
         }
         fits
     }
 
-    /// The segment is served here now. How many packets the owner before us has forwarded already.
+    /// Releases a segment's packets, except those that the previous owner already forwarded. Returns the number
+    /// skipped.
     pub fn release(&mut self, segment: Segment, forwarded: Forwarded) -> u64 {
-        let Some(line) = self.lines.remove(&segment) else { return 0 };
-        let mut twice = 0;
+        let Some(queue) = self.queues.remove(&segment) else { return 0 };
+        let mut duplicates = 0;
         let mut known: HashMap<Digest, usize> = HashMap::new();
         forwarded.digests.into_iter().for_each(|digest| *known.entry(digest).or_default() += 1);
         let mut frames = Frames { octets: Vec::new(), ranges: Vec::new() };
-        for Packet { frame, seen_inside } in line.packets {
-            self.octets -= frame.len();
+        for Packet { frame, seen_inside } in queue.packets {
+            self.bytes -= frame.len();
             if seen_inside && !known.is_empty() {
                 let inner = frame.get(INNER_LEN..).unwrap_or_default();
                 if let Some(left @ 1..) = known.get_mut(&digest(&forwarded.key, inner)) {
                     *left -= 1;
-                    twice += 1;
+                    duplicates += 1;
                     continue;
                 }
             }
@@ -143,42 +145,43 @@ impl Held {
         if !frames.ranges.is_empty() {
             self.released.push(frames);
         }
-        twice
+        duplicates
     }
 
-    /// What was let go of since the last call.
+    /// Returns the packets released since the last call.
     pub fn take_released(&mut self) -> Vec<Frames> {
         std::mem::take(&mut self.released)
     }
 
-    /// Nothing comes of it. How many packets are lost by that.
+    /// Discards the packets of an abandoned migration and returns their number.
     pub fn abandon(&mut self, segment: Segment) -> u64 {
-        let Some(line) = self.lines.remove(&segment) else { return 0 };
-        self.octets -= line.packets.iter().map(|packet| packet.frame.len()).sum::<usize>();
-        line.packets.len() as u64
+        let Some(queue) = self.queues.remove(&segment) else { return 0 };
+        self.bytes -= queue.packets.iter().map(|packet| packet.frame.len()).sum::<usize>();
+        queue.packets.len() as u64
     }
 
-    /// Gives up the segments that have not come in time.
+    /// Abandons the segments that did not arrive in time. Returns the number of packets discarded.
     pub fn expire(&mut self, now: Millis) -> u64 {
-        if self.lines.is_empty() {
+        if self.queues.is_empty() {
             return 0;
         }
-        let late =
-            |(&segment, line): (&Segment, &Line)| (now.since(line.since) >= HELD_MS).then_some(segment);
-        let late: Vec<Segment> = self.lines.iter().filter_map(late).collect();
+        let late = |(&segment, queue): (&Segment, &SegmentQueue)| {
+            (now.since(queue.since) >= MAX_AGE_MS).then_some(segment)
+        };
+        let late: Vec<Segment> = self.queues.iter().filter_map(late).collect();
         late.into_iter().map(|segment| self.abandon(segment)).sum()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.lines.is_empty()
+        self.queues.is_empty()
     }
 }
 
-/// What this node has forwarded of the segments that it is about to give away.
+/// Digests of the packets forwarded for segments that are about to migrate away from this node.
 #[derive(Debug, Default)]
-pub(super) struct Watched(HashMap<Segment, Forwarded>);
+pub(super) struct ForwardedLog(HashMap<Segment, Forwarded>);
 
-impl Watched {
+impl ForwardedLog {
     pub fn begin(&mut self, segment: Segment, key: DigestKey) {
         self.0.insert(segment, Forwarded { key, digests: Vec::new() });
     }
@@ -187,14 +190,14 @@ impl Watched {
         self.0.remove(&segment).unwrap_or_default()
     }
 
-    /// Where to note what is forwarded for this segment; as a rule nowhere.
-    pub fn of(&mut self, segment: Segment) -> Option<&mut Forwarded> {
+    /// Returns the segment's digest list, or `None` in the usual case that it is not migrating.
+    pub fn get_mut(&mut self, segment: Segment) -> Option<&mut Forwarded> {
         if self.0.is_empty() { None } else { self.0.get_mut(&segment) }
     }
 }
 
 impl Forwarded {
-    pub fn note(&mut self, packet: &[u8]) {
+    pub fn record(&mut self, packet: &[u8]) {
         self.digests.push(digest(&self.key, packet));
     }
 }
@@ -205,37 +208,38 @@ mod tests {
 
     const SEGMENT: Segment = Segment(7);
 
-    fn opened() -> (Held, oneshot::Receiver<()>) {
-        let (opened, told) = oneshot::channel();
-        let mut held = Held::default();
+    fn opened() -> (HeldPackets, oneshot::Receiver<()>) {
+        let (opened, notified) = oneshot::channel();
+        let mut held = HeldPackets::default();
         held.open(SEGMENT, Epoch(3), Millis(0), opened);
-        (held, told)
+        (held, notified)
     }
 
     #[test]
-    fn the_difference_is_released_in_order() {
-        let (mut held, mut told) = opened();
-        assert!(told.try_recv().is_err());
-        held.tell_opened(Millis(0));
-        assert_eq!(told.try_recv(), Ok(()));
+    fn unforwarded_packets_are_released_in_order() {
+        let (mut held, mut notified) = opened();
+        assert!(notified.try_recv().is_err());
+        held.notify_opened(Millis(0));
+        assert_eq!(notified.try_recv(), Ok(()));
         for packet in [b"one", b"two", b"two", b"six"] {
-            assert!(held.hold(SEGMENT, What::Inner, 0, packet));
+            assert!(held.hold(SEGMENT, RelayPayload::Inner, 0, packet));
         }
-        assert!(!held.hold(Segment(8), What::Inner, 0, b"other"));
+        assert!(!held.hold(Segment(8), RelayPayload::Inner, 0, b"other"));
         let key = [5; 32];
         let digests = [b"two", b"one", b"ten"].map(|packet| digest(&key, packet)).to_vec();
         assert_eq!(held.release(SEGMENT, Forwarded { key, digests }), 2);
         let frames = held.take_released().remove(0);
         let left: Vec<&[u8]> =
             frames.ranges.iter().map(|range| &frames.octets[range.clone()][INNER_LEN..]).collect();
-        assert_eq!(left, [b"two", b"six"], "of two equal ones, one was forwarded");
-        assert!(held.is_empty() && held.octets == 0);
+        assert_eq!(left, [b"two", b"six"], "one of two identical packets was already forwarded");
+        assert!(held.is_empty() && held.bytes == 0);
     }
 
     #[test]
-    fn what_another_node_passes_on_was_forwarded_by_nobody() {
+    fn relayed_packets_are_not_deduplicated() {
         let (mut held, _told) = opened();
-        let header = Header { what: What::Inner, hops: 1, tos: 0, segment: SEGMENT, epoch: Epoch(3) };
+        let header =
+            Header { payload: RelayPayload::Inner, hops: 1, tos: 0, segment: SEGMENT, epoch: Epoch(3) };
         let mut frame = vec![0; header.emitted_len()];
         header.emit(&mut frame);
         frame.extend_from_slice(b"one");
@@ -248,13 +252,13 @@ mod tests {
     }
 
     #[test]
-    fn there_are_limits_of_time_and_size() {
+    fn held_packets_are_limited_by_size_and_age() {
         let (mut held, _told) = opened();
         let packet = vec![0; 60_000];
-        let kept = (0..).take_while(|_| held.hold(SEGMENT, What::Inner, 0, &packet)).count();
-        assert_eq!(kept, OCTETS_MAX / (60_000 + INNER_LEN));
-        assert_eq!(held.expire(Millis(HELD_MS - 1)), 0);
-        assert_eq!(held.expire(Millis(HELD_MS)), kept as u64);
-        assert!(!held.wants(SEGMENT) && held.octets == 0);
+        let kept = (0..).take_while(|_| held.hold(SEGMENT, RelayPayload::Inner, 0, &packet)).count();
+        assert_eq!(kept, BYTES_MAX / (60_000 + INNER_LEN));
+        assert_eq!(held.expire(Millis(MAX_AGE_MS - 1)), 0);
+        assert_eq!(held.expire(Millis(MAX_AGE_MS)), kept as u64);
+        assert!(!held.is_open(SEGMENT) && held.bytes == 0);
     }
 }

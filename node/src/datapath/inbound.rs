@@ -1,8 +1,9 @@
-//! From the sockets: ESP to the device, IKE to the control side, and what another node serves to that node.
+//! Inbound processing: opens ESP into the TUN device, passes IKE to the control side, and relays packets of other
+//! nodes' segments.
 //!
-//! A flood of IKE must not starve ESP, and a flood of new initiators must not starve known ones: messages of existing
-//! IKE SAs (SPIr is set) go first, new ones get a small share of each lap and of the queue. The rest is a counted drop;
-//! honest initiators retransmit.
+//! An IKE flood must not starve ESP, and a flood of new initiators must not starve existing IKE SAs. Messages with a
+//! responder SPI therefore go first, and initial requests get a small share of each loop iteration and of the queue.
+//! The excess is dropped and counted; legitimate initiators retransmit.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,33 +15,33 @@ use ipsec::types::Millis;
 use ipsec::wire::Class;
 use tokio::sync::mpsc;
 
-use super::counters::Tally;
-use super::message::Report;
-use super::ports::{self, Carries};
+use super::counters::LocalCounters;
+use super::message::WorkerReport;
+use super::ports::{self, PortKind};
 use super::relay::RelayDrop;
-use super::relay::frame::What;
-use super::worker::{Core, Lap};
+use super::relay::frame::RelayPayload;
+use super::worker::{EventLoop, WorkerCore};
 use crate::io::clock::Clock;
 use crate::io::{Coalescer, Inside};
 
-/// Messages with both SPIs that one lap passes on.
-const KNOWN_PER_LAP: usize = 128;
+/// Maximum messages of existing IKE SAs reported per loop iteration.
+const KNOWN_PER_ITERATION: usize = 128;
 
-/// Messages of new initiators that one lap passes on.
-const INITIAL_PER_LAP: usize = 32;
+/// Maximum initial requests reported per loop iteration.
+const INITIAL_PER_ITERATION: usize = 32;
 
-/// The messages of one lap.
+/// The IKE messages received in one loop iteration.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     known: Vec<Datagram>,
     initial: Vec<Datagram>,
 }
 
-impl<C: Clock> Lap<C> {
-    /// Takes a batch of what waits in one socket. False: nothing does.
-    pub fn inward(&mut self, place: usize, now: Millis) -> io::Result<bool> {
+impl<C: Clock> EventLoop<C> {
+    /// Processes one batch from the socket at `index`. Returns false if the socket was empty.
+    pub fn process_inbound(&mut self, index: usize, now: Millis) -> io::Result<bool> {
         let core = &mut self.core;
-        let port = &mut core.ports[place];
+        let port = &mut core.ports[index];
         if port.outside.receive(&mut self.received)? == 0 {
             return Ok(false);
         }
@@ -56,47 +57,48 @@ impl<C: Clock> Lap<C> {
                 Class::Keepalive | Class::Drop(_) => None,
             };
             if let Some(segment) = segment.filter(|segment| !core.serves(*segment)) {
-                let what = What::Outer { carries, peer: datagram.peer, local: local.ip() };
-                // A filter judges an aggregate by its first packet: the owner may have been shown none of the others.
-                if core.held.wants(segment) {
-                    core.hold(segment, what, datagram.tos, octets);
-                } else if core.seen_by_all.outside && !datagram.aggregated {
-                    core.tally.count_relay(RelayDrop::SeenByAll);
+                let payload = RelayPayload::Outer { carries, peer: datagram.peer, local: local.ip() };
+                // The socket filter checks only the first packet of an aggregate, so the owner may not have received
+                // the others.
+                if core.held.is_open(segment) {
+                    core.hold(segment, payload, datagram.tos, octets);
+                } else if core.shared_mac.outside && !datagram.aggregated {
+                    core.stats.count_relay(RelayDrop::SeenByAll);
                 } else {
-                    core.pass_on_outer(segment, what, datagram.tos, octets);
+                    core.relay_outer(segment, payload, datagram.tos, octets);
                 }
                 continue;
             }
             match class {
-                Class::Esp { spi } if core.early.wants(spi) => {
-                    let what = What::Outer { carries, peer: datagram.peer, local: local.ip() };
-                    core.keep_early(spi, now, what, datagram.tos, octets);
+                Class::Esp { spi } if core.early.is_expected(spi) => {
+                    let payload = RelayPayload::Outer { carries, peer: datagram.peer, local: local.ip() };
+                    core.buffer_early(spi, now, payload, datagram.tos, octets);
                 }
                 Class::Esp { .. } => {
                     let (range, peer, tos) = (datagram.range(), datagram.peer, datagram.tos);
                     self.arrivals.push(Arrival { range, peer, tos });
                 }
-                class => self.inbox.take_in(class, local, datagram.peer, octets, &mut core.tally),
+                class => self.inbox.accept(class, local, datagram.peer, octets, &mut core.stats),
             }
         }
-        self.open_received(now, Origin { local, udp: carries == Carries::NatT });
+        self.open_received(now, Origin { local, udp: carries == PortKind::NatT });
         Ok(true)
     }
 
     fn open_received(&mut self, now: Millis, origin: Origin) {
-        let Lap { core, inside, received, arrivals, coalescer, .. } = self;
+        let EventLoop { core, inside, received, arrivals, coalescer, .. } = self;
         open(core, &mut **inside, coalescer, now, origin, received.arena(), arrivals);
     }
 
-    /// Opens the arrivals, which lie in `arena`, and writes what was in them to the device.
+    /// Opens the pending arrivals in `arena` and writes the inner packets to the TUN device.
     pub fn open(&mut self, now: Millis, origin: Origin, arena: &mut [u8]) {
-        let Lap { core, inside, arrivals, coalescer, .. } = self;
+        let EventLoop { core, inside, arrivals, coalescer, .. } = self;
         open(core, &mut **inside, coalescer, now, origin, arena, arrivals);
     }
 }
 
 fn open<C: Clock>(
-    core: &mut Core<C>,
+    core: &mut WorkerCore<C>,
     inside: &mut dyn Inside,
     coalescer: &mut Coalescer,
     now: Millis,
@@ -107,76 +109,83 @@ fn open<C: Clock>(
     if arrivals.is_empty() {
         return;
     }
-    let tally = &mut core.tally;
+    let stats = &mut core.stats;
     core.table.open(now, origin, arena, arrivals, &mut |arena, inner| {
-        tally.packets_in += 1;
-        tally.octets_in += inner.len() as u64;
+        stats.packets_in += 1;
+        stats.octets_in += inner.len() as u64;
         coalescer.push(arena, inner);
     });
     if coalescer.is_empty() {
         return;
     }
-    // The lease counts at the moment of writing.
+    // Check the lease immediately before writing.
     if core.holds_lease() {
         inside.send(arena, coalescer);
     } else {
-        core.tally.drops.add(DropReason::NoLease, coalescer.len() as u64);
+        core.stats.drops.add(DropReason::NoLease, coalescer.len() as u64);
         coalescer.clear();
     }
 }
 
 impl Inbox {
-    /// What is no ESP: IKE is kept, the rest counted.
-    pub fn take_in(
+    /// Queues an IKE message, or counts the drop of any other non-ESP datagram.
+    pub fn accept(
         &mut self,
         class: Class,
         local: SocketAddr,
         peer: SocketAddr,
         octets: &[u8],
-        tally: &mut Tally,
+        stats: &mut LocalCounters,
     ) {
         match class {
             Class::Ike { at } => {
-                tally.ike_in += 1;
+                stats.ike_in += 1;
                 if !self.push(local, peer, &octets[at..]) {
-                    tally.drops.count(DropReason::IkeOverload);
+                    stats.drops.count(DropReason::IkeOverload);
                 }
             }
             //= CL-36
-            Class::Keepalive => tally.drops.count(DropReason::Keepalive),
-            Class::Drop(reason) => tally.count_wire(reason),
+            Class::Keepalive => stats.drops.count(DropReason::Keepalive),
+            Class::Drop(reason) => stats.count_wire(reason),
             Class::Esp { .. } => {}
         }
     }
 
-    /// Keeps a copy of an IKE message (from its header on); false: this lap has enough of its kind.
+    /// Copies an IKE message, starting at its header. Returns false if this iteration's limit for its kind is reached.
     fn push(&mut self, local: SocketAddr, peer: SocketAddr, octets: &[u8]) -> bool {
         let is_initial = octets.get(8..16).is_none_or(|spi_r| spi_r == [0; 8]);
-        let (list, most) =
-            if is_initial { (&mut self.initial, INITIAL_PER_LAP) } else { (&mut self.known, KNOWN_PER_LAP) };
-        let fits = list.len() < most;
+        let (list, limit) = if is_initial {
+            (&mut self.initial, INITIAL_PER_ITERATION)
+        } else {
+            (&mut self.known, KNOWN_PER_ITERATION)
+        };
+        let fits = list.len() < limit;
         if fits {
             list.push(Datagram::new(local, peer, octets.to_vec()));
         }
         fits
     }
 
-    /// What may be reported, as far as the queue has room: new initiators leave half of it to the others, and all IKE
-    /// messages leave an eighth to events.
-    pub fn take(&mut self, reports: &mpsc::Sender<Report>, tally: &mut Tally) -> Option<Vec<Datagram>> {
+    /// Takes the messages that the report queue has room for. Initial requests leave half of the queue free for other
+    /// messages, and all IKE messages leave an eighth free for events.
+    pub fn take(
+        &mut self,
+        reports: &mpsc::Sender<WorkerReport>,
+        stats: &mut LocalCounters,
+    ) -> Option<Vec<Datagram>> {
         if self.known.is_empty() && self.initial.is_empty() {
             return None;
         }
-        let (room, most) = (reports.capacity(), reports.max_capacity());
-        let mut refuse = |list: &mut Vec<Datagram>| {
-            tally.drops.add(DropReason::IkeOverload, list.len() as u64);
+        let (room, limit) = (reports.capacity(), reports.max_capacity());
+        let mut drop_all = |list: &mut Vec<Datagram>| {
+            stats.drops.add(DropReason::IkeOverload, list.len() as u64);
             list.clear();
         };
-        if room < most / 2 {
-            refuse(&mut self.initial);
+        if room < limit / 2 {
+            drop_all(&mut self.initial);
         }
-        if room < most / 8 {
-            refuse(&mut self.known);
+        if room < limit / 8 {
+            drop_all(&mut self.known);
         }
         let mut batch = std::mem::take(&mut self.known);
         batch.append(&mut self.initial);

@@ -1,16 +1,17 @@
-//! The right to write to a socket or to the TUN: until `lease` after the *sending* of probes that a majority of the
-//! voters has acknowledged (DESIGN 6). A node that cannot ask, or is not answered, falls silent by itself.
+//! The lease: permission to write to a socket or the TUN. It lasts `lease_ms` from the *sending* of heartbeats that a
+//! majority of the voters acknowledged (docs/architecture.md). A node that gets no acknowledgements thus stops sending
+//! on its own.
 //!
 //! ```text
-//!   sent, of the newest acknowledged probe     V2: 130   V3: 110   V4: 145   we ourselves: now, 150     (5 voters)
-//!   the third newest of 5 is 130               lease until 130 + lease_ms
+//!   send time of the newest acknowledged heartbeat   V2: 130   V3: 110   V4: 145   this node: now, 150   (5 voters)
+//!   the third newest of 5 is 130                     lease until 130 + lease_ms
 //! ```
 //!
-//! Not through the leader, so that an election silences nobody. `Renewals` does the sums, in the mesh thread. `Lease` is
-//! what the packet workers look at before each write: two atomics, no queue in between.
+//! The lease does not involve the leader, so an election does not interrupt traffic. `Renewals` computes it in the mesh
+//! thread. The datapath workers check `Lease` before each write, using two atomics and no queue.
 //!
-//! A lapse ends a stretch of the lease, also one that nobody noticed while it lasted (a process that was stopped): what
-//! was received in an earlier stretch is thrown away, since others may have dealt with it.
+//! A lapse starts a new generation of the lease, even if it went unnoticed because the process was paused. Packets
+//! received in an earlier generation are discarded, since other nodes may have processed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,39 +21,39 @@ use ipsec::mutants::Mutant;
 use ipsec::types::Millis;
 use raft::state::NodeId;
 
-/// The lease of this node. Clones are one.
+/// The lease of this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct Lease(Arc<Terms>);
+pub struct Lease(Arc<LeaseState>);
 
 #[derive(Debug, Default)]
-struct Terms {
-    /// Nothing is written from this moment on (`Clock::now`). Zero at the start: no lease.
+struct LeaseState {
+    /// The expiry time, on the scale of `Clock::now`. Initially zero, meaning no lease.
     until: AtomicU64,
-    /// How often it has begun anew.
-    stretch: AtomicU64,
+    /// Incremented whenever the lease is acquired after a lapse.
+    generation: AtomicU64,
 }
 
-/// The lease as one worker saw it at the start of a lap.
+/// The lease as one worker observed it at the start of a loop iteration.
 #[derive(Clone, Debug, Default)]
-pub struct Grip {
+pub struct LeaseSnapshot {
     lease: Lease,
-    stretch: u64,
+    generation: u64,
 }
 
 impl Lease {
-    /// Extends the lease, at `now`. After a lapse this begins a new stretch: true.
+    /// Extends the lease to `until`. Returns true if it had lapsed, which starts a new generation.
     pub fn extend(&self, until: Millis, now: Millis) -> bool {
         let before = Millis(self.0.until.load(Ordering::Acquire));
         if until <= before || until <= now {
             return false;
         }
-        let anew = now >= before;
-        if anew {
-            // Before the time, so that who sees the new time sees the new stretch too.
-            self.0.stretch.fetch_add(1, Ordering::AcqRel);
+        let lapsed = now >= before;
+        if lapsed {
+            // Increment first, so that a reader of the new expiry also sees the new generation.
+            self.0.generation.fetch_add(1, Ordering::AcqRel);
         }
         self.0.until.store(until.0, Ordering::Release);
-        anew
+        lapsed
     }
 
     pub fn until(&self) -> Millis {
@@ -64,55 +65,57 @@ impl Lease {
     }
 }
 
-impl Grip {
-    pub fn new(lease: Lease) -> Grip {
-        Grip { lease, stretch: 0 }
+impl LeaseSnapshot {
+    pub fn new(lease: Lease) -> LeaseSnapshot {
+        LeaseSnapshot { lease, generation: 0 }
     }
 
-    /// A lease that has begun and was looked at, and how a worker holds it.
+    /// Creates a valid lease and an up-to-date snapshot of it.
     #[cfg(test)]
-    pub fn until(until: Millis, now: Millis) -> (Lease, Grip) {
+    pub fn until(until: Millis, now: Millis) -> (Lease, LeaseSnapshot) {
         let lease = Lease::default();
         lease.extend(until, now);
-        let mut grip = Grip::new(lease.clone());
-        grip.look(now);
-        (lease, grip)
+        let mut snapshot = LeaseSnapshot::new(lease.clone());
+        snapshot.refresh(now);
+        (lease, snapshot)
     }
 
-    /// At the start of a lap. False: what waits in sockets and queues is of an earlier stretch, or there is no lease.
-    pub fn look(&mut self, now: Millis) -> bool {
+    /// Updates the snapshot at the start of a loop iteration. Returns false if there is no lease, or if queued packets
+    /// belong to an earlier generation.
+    pub fn refresh(&mut self, now: Millis) -> bool {
         let holds = self.lease.holds(now);
-        let stretch = self.lease.0.stretch.load(Ordering::Acquire);
-        holds & (std::mem::replace(&mut self.stretch, stretch) == stretch)
+        let generation = self.lease.0.generation.load(Ordering::Acquire);
+        holds & (std::mem::replace(&mut self.generation, generation) == generation)
     }
 
-    /// May be written now what was read since the last `look`?
+    /// Returns whether packets read since the last `refresh` may be written now.
     pub fn holds(&self, now: Millis) -> bool {
-        self.lease.holds(now) && self.lease.0.stretch.load(Ordering::Acquire) == self.stretch
+        self.lease.holds(now) && self.lease.0.generation.load(Ordering::Acquire) == self.generation
     }
 }
 
-/// The newest acknowledged probe of each voter, by when it was sent.
+/// The send time of the newest heartbeat that each voter acknowledged.
 #[derive(Debug, Default)]
 pub struct Renewals {
     acknowledged: BTreeMap<NodeId, Millis>,
 }
 
 impl Renewals {
-    pub fn acknowledged(&mut self, by: NodeId, sent: Millis) {
+    pub fn record_ack(&mut self, by: NodeId, sent: Millis) {
         let newest = self.acknowledged.entry(by).or_default();
         *newest = (*newest).max(sent);
     }
 
-    /// Since when a majority stands behind us, in each set of voters (two while they are being changed). `ourselves`: the
-    /// moment of our own acknowledgement, if we may give it. `None` without a majority.
-    pub fn since(&self, sets: &[BTreeSet<NodeId>], me: NodeId, ourselves: Option<Millis>) -> Option<Millis> {
+    /// Returns the newest send time that a majority of every voter set has acknowledged; there are two sets during a
+    /// membership change. `own_ack` is the time of this node's own acknowledgement, if it may give one. Returns `None`
+    /// without a majority.
+    pub fn since(&self, sets: &[BTreeSet<NodeId>], me: NodeId, own_ack: Option<Millis>) -> Option<Millis> {
         let newest = |voter: &NodeId| {
-            if *voter == me { ourselves } else { self.acknowledged.get(voter).copied() }
+            if *voter == me { own_ack } else { self.acknowledged.get(voter).copied() }
         };
         let majority = |voters: &BTreeSet<NodeId>| {
             let mut sent: Vec<Millis> = voters.iter().filter_map(newest).collect();
-            if !Mutant::Unsorted.lives() {
+            if !Mutant::Unsorted.is_injected() {
                 sent.sort_unstable_by(|a, b| b.cmp(a));
             }
             sent.get(voters.len() / 2).copied()
@@ -131,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_counts_from_the_majority_th_newest_sending() {
+    fn lease_starts_at_newest_heartbeat_acked_by_majority() {
         let now = Some(Millis(150));
-        for (voters, acknowledged, ourselves, since) in [
+        for (voters, acknowledged, own_ack, since) in [
             (&[&[1][..]][..], &[][..], now, Some(150)),
             (&[&[1]], &[], None, None),
             (&[], &[], now, None),
@@ -157,38 +160,38 @@ mod tests {
             let sets: Vec<_> = voters.iter().map(|set| ids(set)).collect();
             let mut renewals = Renewals::default();
             for &(voter, sent) in acknowledged {
-                renewals.acknowledged(NodeId(voter), Millis(sent));
+                renewals.record_ack(NodeId(voter), Millis(sent));
             }
-            let found = renewals.since(&sets, NodeId(1), ourselves);
-            assert_eq!(found, since.map(Millis), "{voters:?} {acknowledged:?} {ourselves:?}");
+            let found = renewals.since(&sets, NodeId(1), own_ack);
+            assert_eq!(found, since.map(Millis), "{voters:?} {acknowledged:?} {own_ack:?}");
         }
     }
 
     #[test]
-    fn a_late_answer_takes_nothing_back() {
+    fn late_ack_does_not_shorten_lease() {
         let mut renewals = Renewals::default();
-        renewals.acknowledged(NodeId(2), Millis(100));
-        renewals.acknowledged(NodeId(2), Millis(80));
+        renewals.record_ack(NodeId(2), Millis(100));
+        renewals.record_ack(NodeId(2), Millis(80));
         let since = |renewals: &Renewals| renewals.since(&[ids(&[1, 2])], NodeId(1), Some(Millis(500)));
         assert_eq!(since(&renewals), Some(Millis(100)));
     }
 
     #[test]
-    fn a_lapse_begins_a_new_stretch() {
+    fn lapse_starts_new_generation() {
         let lease = Lease::default();
-        let mut grip = Grip::new(lease.clone());
-        assert!(!grip.look(Millis(5)) && !grip.holds(Millis(5)), "none at the start");
+        let mut snapshot = LeaseSnapshot::new(lease.clone());
+        assert!(!snapshot.refresh(Millis(5)) && !snapshot.holds(Millis(5)), "no lease initially");
         assert!(lease.extend(Millis(60), Millis(5)));
-        assert!(!grip.look(Millis(6)), "what waited at the start is thrown away");
-        assert!(grip.look(Millis(7)) && grip.holds(Millis(59)) && !grip.holds(Millis(60)));
-        assert!(!lease.extend(Millis(90), Millis(30)), "in time: the same stretch");
-        assert!(grip.look(Millis(70)));
+        assert!(!snapshot.refresh(Millis(6)), "packets queued before the first lease are discarded");
+        assert!(snapshot.refresh(Millis(7)) && snapshot.holds(Millis(59)) && !snapshot.holds(Millis(60)));
+        assert!(!lease.extend(Millis(90), Millis(30)), "a timely renewal keeps the generation");
+        assert!(snapshot.refresh(Millis(70)));
 
-        // Stopped at 75, continued at 500. Renewed before the worker looks: its packets are from before.
+        // Paused from 75 to 500. The lease is renewed before the worker runs, but its packets are stale.
         assert!(lease.extend(Millis(560), Millis(500)));
-        assert!(!grip.holds(Millis(501)), "what was read before the lapse");
-        assert!(!grip.look(Millis(501)), "what waited during it");
-        assert!(grip.look(Millis(502)));
+        assert!(!snapshot.holds(Millis(501)), "packets read before the lapse");
+        assert!(!snapshot.refresh(Millis(501)), "packets queued during the lapse");
+        assert!(snapshot.refresh(Millis(502)));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! What crosses the two queues between the control side and a worker.
+//! The commands and reports exchanged between the control side and a worker.
 
 use ipsec::datagram::Datagram;
-use ipsec::esp::{Carried, Event, Install};
+use ipsec::esp::{Event, Install, MigratedChild};
 use ipsec::policy::Selector;
 use ipsec::record::{Block, Path};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
@@ -9,75 +9,74 @@ use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
 use tokio::sync::oneshot;
 
 use super::held::{DigestKey, Forwarded};
-use super::relay::{Link, Owner};
+use super::relay::{Owner, RelayLink};
 use super::traps::Trap;
 
-/// What the control side wants of a worker. Orders that no longer fit (a child that is gone, an epoch that has passed)
-/// are ignored: the log has moved on, and later orders say where to.
+/// A command for a worker. Stale commands, such as those for a deleted Child SA or an old epoch, are ignored: the log
+/// has advanced, and later commands bring the worker up to date.
 #[derive(Debug)]
-pub enum Order {
-    /// The segment is assigned to our running incarnation under this epoch.
+pub enum WorkerCommand {
+    /// Serve the segment, which is assigned to this incarnation with this epoch.
     Serve { segment: Segment, epoch: Epoch },
-    /// It no longer is: its children and keys go.
+    /// Stop serving the segment, and delete its Child SAs and keys.
     Unserve { segment: Segment },
-    /// A new child, or a known one whose record has changed.
+    /// Install a new Child SA, or update one whose record changed.
     Install(Box<Install>),
-    /// Numbers that were committed for a child.
+    /// Use a newly committed block of sequence numbers for a Child SA.
     Grant { child: ChildSpi, block: Block },
-    /// A child was deleted.
+    /// Remove a deleted Child SA.
     Remove { child: ChildSpi },
-    /// What a request of ours to this IKE SA's peer asks for, if anything: packets on that child may come before it is installed.
+    /// Buffer early packets for the Child SA, if any, that the outstanding request on this IKE SA proposes.
     Expect { ike: Spi, child: Option<ChildSpi> },
-    /// The record of an IKE SA says that its peer is elsewhere now.
+    /// Update the path of an IKE SA whose peer has changed address.
     Moved { ike: Spi, path: Path },
-    /// The peer is known to use this child: it may be sent on, although nothing came in on it yet.
+    /// Allow sending on a Child SA that the peer is known to use, although nothing has been received on it yet.
     Confirm { child: ChildSpi },
-    /// Everything up to `edge` was received: a mark of the owner before us.
+    /// Treat all sequence numbers up to `edge`, the previous owner's replay checkpoint, as received.
     RaiseEdge { child: ChildSpi, edge: EspSeq },
-    /// The largest packet that the way to a peer takes, outer headers included.
+    /// Set the path MTU to a peer, including outer headers.
     PathMtu { ike: Spi, octets: usize },
-    /// IKE messages to send, after the orders before this one.
+    /// Send IKE messages, after the preceding commands have taken effect.
     Send(Vec<Datagram>),
-    /// The way to the other nodes.
-    Link(Link),
-    /// Who has these segments now. `None`: nobody.
+    /// Set the link for relaying to other nodes.
+    Link(RelayLink),
+    /// Update the owners of these segments; `None` means unowned.
     Owners(Vec<(Segment, Option<Owner>)>),
-    /// A planned move to this node: from now on what comes for the segment is held, until `Release`.
+    /// Start a migration to this node: hold the segment's packets until `Release`.
     Open { segment: Segment, epoch: Epoch, opened: oneshot::Sender<()> },
-    /// The segment is served, its children are installed: what was held is processed, without what the owner before us
-    /// has forwarded.
+    /// Process the held packets, except those that the previous owner forwarded. Sent once the segment is served and
+    /// its Child SAs are installed.
     Release { segment: Segment, forwarded: Forwarded },
-    /// The move has come to nothing.
+    /// Abandon the migration.
     Abandon { segment: Segment },
-    /// A planned move away from this node: notes from now on which inner packets are forwarded, where the next owner
-    /// sees them, too.
+    /// Start a migration from this node: record the forwarded inner packets, if the next owner receives them too.
     Watch { segment: Segment, key: DigestKey, watched: oneshot::Sender<()> },
-    /// Nothing is sent or received for the segment any more; what still comes goes on to `next`.
-    Close { segment: Segment, next: Owner, closed: oneshot::Sender<Closed> },
-    /// Answered when it is carried out: the worker takes its turns.
-    Turn(oneshot::Sender<()>),
-    /// The networks behind the peer of an IKE SA, wherever it is served; none when it is gone.
-    Reaches { ike: Spi, remote: Vec<Selector> },
-    /// Which packets without an SA begin a connection.
+    /// Stop sending and receiving for the segment, and relay its further packets to `next`.
+    Close { segment: Segment, next: Owner, closed: oneshot::Sender<ClosedSegment> },
+    /// Reply when executed, which shows that the worker's loop is running.
+    Ping(oneshot::Sender<()>),
+    /// Set the remote selectors of an IKE SA, whichever node serves it. An empty list removes the SA.
+    RemoteSelectors { ike: Spi, remote: Vec<Selector> },
+    /// Set the traps that initiate a connection for packets without an SA.
     Traps(Vec<Trap>),
 }
 
-/// What the next owner of a segment needs.
+/// The datapath state that the next owner of a segment needs.
 #[derive(Debug, Default)]
-pub struct Closed {
-    pub children: Vec<Carried>,
+pub struct ClosedSegment {
+    pub children: Vec<MigratedChild>,
     pub forwarded: Forwarded,
 }
 
-/// What a worker tells the control side.
+/// A message from a worker to the control side.
 #[derive(Debug)]
-pub enum Report {
-    /// IKE messages that came in, those that belong to an IKE SA first.
+pub enum WorkerReport {
+    /// Received IKE messages, those of existing IKE SAs first.
     Ike(Vec<Datagram>),
-    /// What the packets of this lap brought about: see `ipsec::esp::Event`.
+    /// ESP events of this loop iteration; see `ipsec::esp::Event`.
     Events(Vec<Event>),
-    /// Packets wait for connections that are not up.
-    Sprung(Vec<Trap>),
-    /// A socket or the device is of no further use; the worker has ended. Fatal to the process.
+    /// Packets are waiting for these traps' connections.
+    TrapsTriggered(Vec<Trap>),
+    /// A socket or the TUN device failed and the worker has exited. Fatal to the process.
     Failed(String),
 }

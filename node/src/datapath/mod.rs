@@ -1,34 +1,34 @@
-//! The packet side: worker threads that own the sockets and the TUN queue, and the way to talk to them.
+//! The datapath: worker threads that own the sockets and TUN queues, and the handle that controls them.
 //!
 //! ```text
-//!   control (tokio)                      worker 0..N (threads; segment mod N)
-//!     Handle ── Vec<Order> ── queue ──>  orders ─> esp::Table
-//!                                        sockets ─> classify ─┬─ ESP ─> open ─> TUN
-//!                                                             └─ IKE ─┐
-//!                                        TUN ─> select ─> seal ─> sockets
-//!     reports  <── queue ── Report  <───────────────── events ────────┘
+//!   control (tokio)                                        worker 0..N (threads; segment mod N)
+//!     DatapathHandle ── Vec<WorkerCommand> ── queue ──>    commands ─> esp::Table
+//!                                                          sockets ─> classify ─┬─ ESP ─> open ─> TUN
+//!                                                                               └─ IKE ─┐
+//!                                                          TUN ─> select ─> seal ─> sockets
+//!     reports <── queue ── WorkerReport <─────────────────────────────── events ────────┘
 //! ```
 //!
-//! A worker runs to completion in batches: one lap takes what waits in the queue, in every ready socket and in the
-//! device, and then waits in epoll. No lock, no allocation and no log per packet. What crosses a queue is a batch, and
-//! both queues are bounded: orders wait for room, reports about packets are dropped and counted.
+//! A worker runs to completion in batches: one loop iteration reads the command queue, every ready socket and the TUN
+//! device, then waits in epoll. There is no lock, allocation or logging per packet. Both queues carry batches and are
+//! bounded: senders of commands wait for room, while reports that carry packets are dropped and counted.
 //!
-//! Orders of one vector are carried out together and in order, so an `Install` that stands before a `Send` is in effect
+//! The commands of one vector are executed together and in order, so an `Install` that precedes a `Send` is in effect
 //! when the reply leaves.
 //!
-//! | file | its one idea |
+//! | file | contents |
 //! |---|---|
-//! | `message` | what crosses the two queues |
-//! | `handle` | the control side's end |
-//! | `counters` | what others may read while packets pass |
-//! | `worker` | the loop |
-//! | `inward`, `outward` | the two directions in a lap |
-//! | `relay`, `relayed` | to the node that serves the packet, and from another node |
-//! | `ports` | the sockets, by the local address and what they carry |
-//! | `held` | packets of segments that are on their way here |
-//! | `early` | packets of children that are about to be installed |
-//! | `waiting` | inner packets whose SA has no number yet |
-//! | `traps` | inner packets that begin a connection |
+//! | `message` | the commands and reports on the two queues |
+//! | `handle` | the control side's handle |
+//! | `counters` | statistics that other threads can read |
+//! | `worker` | the event loop |
+//! | `inbound`, `outbound` | packet processing in each direction |
+//! | `relay` | relaying packets to their segment's owner, and receiving relayed packets |
+//! | `ports` | the sockets, by local address and protocol |
+//! | `held` | packets for segments that are migrating to this node |
+//! | `early` | packets for Child SAs that are about to be installed |
+//! | `waiting` | inner packets whose SA is waiting for sequence numbers |
+//! | `traps` | inner packets that trigger a connection |
 
 mod counters;
 mod early;
@@ -48,7 +48,10 @@ mod worker;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use counters::{Counters, Seen};
-pub use handle::{Handle, Idle, Reports, SeenByAll, Stopped, WeakHandle, Worker, prepare, start};
-pub use message::{Closed, Order, Report};
-pub use ports::{Carries, Port};
+pub use counters::{CounterSnapshot, Counters};
+pub use handle::{
+    DatapathHandle, Reports, SharedMacSides, Stopped, UnspawnedWorker, WeakDatapathHandle, Worker, prepare,
+    start,
+};
+pub use message::{ClosedSegment, WorkerCommand, WorkerReport};
+pub use ports::{Port, PortKind};

@@ -1,4 +1,4 @@
-//! The sockets of a worker, found by local address and by what they carry.
+//! A worker's sockets, looked up by local address and protocol.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,58 +8,58 @@ use ipsec::wire;
 
 use crate::io::{Outside, SendBatch};
 
-/// What travels through a socket.
+/// The protocols that a socket carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carries {
+pub enum PortKind {
     /// UDP 500: IKE.
     Ike,
-    /// UDP 4500: IKE behind a marker, ESP, keepalives.
+    /// UDP 4500: IKE after the non-ESP marker, ESP, and keepalives.
     NatT,
     /// IP protocol 50.
     Esp,
 }
 
-/// A socket with its place in the world and what waits to be sent through it.
+/// A socket with its local address and its pending send batch.
 pub struct Port {
-    /// The address that peers see. The port counts for UDP only.
+    /// The address that peers see. The port number applies only to UDP.
     pub local: SocketAddr,
-    pub carries: Carries,
+    pub carries: PortKind,
     pub(super) outside: Box<dyn Outside>,
     pub(super) batch: SendBatch,
 }
 
 impl Port {
-    pub fn new(local: SocketAddr, carries: Carries, outside: Box<dyn Outside>) -> Port {
+    pub fn new(local: SocketAddr, carries: PortKind, outside: Box<dyn Outside>) -> Port {
         Port { local, carries, outside, batch: SendBatch::new() }
     }
 }
 
-/// What a datagram is that came this way.
-pub(super) fn classify(carries: Carries, datagram: &[u8]) -> wire::Class {
+/// Classifies a datagram received on a port of this kind.
+pub(super) fn classify(carries: PortKind, datagram: &[u8]) -> wire::Class {
     match carries {
-        Carries::Ike => wire::classify(wire::Port::Ike, datagram),
-        Carries::NatT => wire::classify(wire::Port::NatT, datagram),
-        Carries::Esp => wire::classify_esp(datagram),
+        PortKind::Ike => wire::classify(wire::Port::Ike, datagram),
+        PortKind::NatT => wire::classify(wire::Port::NatT, datagram),
+        PortKind::Esp => wire::classify_esp(datagram),
     }
 }
 
-/// The port of this service address and kind.
-pub(super) fn at(ports: &[Port], local: IpAddr, carries: Carries) -> Option<&Port> {
+/// Returns the port with this service address and kind.
+pub(super) fn find(ports: &[Port], local: IpAddr, carries: PortKind) -> Option<&Port> {
     ports.iter().find(|port| port.carries == carries && port.local.ip() == local)
 }
 
-/// The port through which ESP packets of `path` leave.
+/// Returns the index of the port that sends the ESP packets of `path`.
 pub(super) fn for_esp(ports: &[Port], path: &Path) -> Option<usize> {
     ports.iter().position(|port| match port.carries {
-        Carries::NatT => path.encapsulates() && port.local == path.local,
-        Carries::Esp => !path.encapsulates() && port.local.ip() == path.local.ip(),
-        Carries::Ike => false,
+        PortKind::NatT => path.encapsulates() && port.local == path.local,
+        PortKind::Esp => !path.encapsulates() && port.local.ip() == path.local.ip(),
+        PortKind::Ike => false,
     })
 }
 
-/// The port through which an IKE message leaves that goes out from `local`.
+/// Returns the index of the port that sends IKE messages from `local`.
 pub(super) fn for_ike(ports: &[Port], local: SocketAddr) -> Option<usize> {
-    ports.iter().position(|port| port.carries != Carries::Esp && port.local == local)
+    ports.iter().position(|port| port.carries != PortKind::Esp && port.local == local)
 }
 
 impl fmt::Debug for Port {

@@ -1,12 +1,12 @@
-//! Packets that no SA is there for and that begin a connection (`start = "trap"`).
+//! Traps: packets without an SA that initiate a connection (`start = "trap"`).
 //!
 //! ```text
-//!   no SA ─> a trap that fits ─┬─ its segment is served here ─> wait, and tell the control side
-//!                              └─ elsewhere ──────────────────> on to that node, where the same happens
-//!   a child comes up ─> those that waited for such a one are sent
+//!   no SA ─> matching trap ─┬─ its segment is served here ─> queue, and notify the control side
+//!                           └─ served elsewhere ───────────> relay to that node, which queues it
+//!   Child SA installed ─> the matching queued packets are sent
 //! ```
 //!
-//! They wait as those do that have an SA and no number: in order, bounded, and not for long.
+//! Packets are queued like those that wait for sequence numbers: in order, and bounded in size and time.
 
 use std::sync::Arc;
 
@@ -15,33 +15,33 @@ use ipsec::esp::{DropReason, Flow};
 use ipsec::policy::{Connection, Gateway, Selector, Start};
 use ipsec::types::{Millis, Segment};
 
-use super::outbound::{One, Packets};
+use super::outbound::{Packets, SinglePacket};
 use super::relay::RelayDrop;
-use super::waiting::Waiting;
-use super::worker::Core;
+use super::waiting::WaitQueues;
+use super::worker::WorkerCore;
 use crate::io::clock::Clock;
 
-/// While packets go on coming the control side is told so often.
-const TELL_EVERY_MS: u64 = 100;
+/// Minimum interval between reports of the same trap to the control side.
+const REPORT_INTERVAL_MS: u64 = 100;
 
-/// A child that a packet brings up.
+/// A configured Child SA that is created on demand by a matching packet.
 #[derive(Clone, Debug)]
 pub struct Trap {
     pub connection: Arc<str>,
-    /// Whose owner begins the connection.
+    /// The segment whose owner initiates the connection.
     pub segment: Segment,
     pub remote: Vec<Selector>,
     selectors: Selectors,
 }
 
 impl Trap {
-    /// All that a configuration has.
-    pub fn all_of(gateway: &Gateway) -> Vec<Trap> {
+    /// Returns all traps of a configuration.
+    pub fn from_config(gateway: &Gateway) -> Vec<Trap> {
         let connections = gateway.connections.iter().filter(|connection| connection.start == Start::Trap);
-        connections.flat_map(Trap::of).collect()
+        connections.flat_map(Trap::from_connection).collect()
     }
 
-    fn of(connection: &Connection) -> Vec<Trap> {
+    fn from_connection(connection: &Connection) -> Vec<Trap> {
         let name: Arc<str> = connection.name.as_str().into();
         let children = connection.children.iter().map(|child| Trap {
             connection: name.clone(),
@@ -53,18 +53,18 @@ impl Trap {
     }
 }
 
-/// Those of the configuration in force, by their place in it.
+/// The traps of the active configuration, identified by index, and their queued packets.
 #[derive(Debug, Default)]
 pub(super) struct Traps {
-    /// Each with when the control side was told of it last.
+    /// Each trap with the time when it was last reported.
     all: Vec<(Trap, Option<Millis>)>,
-    waiting: Waiting<usize>,
-    /// What the control side is to be told.
-    sprung: Vec<Trap>,
+    waiting: WaitQueues<usize>,
+    /// Traps still to be reported to the control side.
+    triggered: Vec<Trap>,
 }
 
 impl Traps {
-    /// How many packets waited for what was there before.
+    /// Replaces the traps. Returns the number of queued packets discarded.
     pub fn set(&mut self, all: Vec<Trap>) -> u64 {
         self.all = all.into_iter().map(|trap| (trap, None)).collect();
         self.clear()
@@ -82,33 +82,33 @@ impl Traps {
         self.waiting.len() == 0
     }
 
-    pub fn take_sprung(&mut self) -> Vec<Trap> {
-        std::mem::take(&mut self.sprung)
+    pub fn take_triggered(&mut self) -> Vec<Trap> {
+        std::mem::take(&mut self.triggered)
     }
 
     fn find(&self, flow: &Flow) -> Option<usize> {
         self.all.iter().position(|(trap, _)| trap.selectors.admit_outbound(flow).is_ok())
     }
 
-    fn spring(&mut self, index: usize, now: Millis) {
-        let (trap, told) = &mut self.all[index];
-        if told.is_none_or(|told| now.since(told) >= TELL_EVERY_MS) {
-            *told = Some(now);
-            self.sprung.push(trap.clone());
+    fn trigger(&mut self, index: usize, now: Millis) {
+        let (trap, reported_at) = &mut self.all[index];
+        if reported_at.is_none_or(|reported_at| now.since(reported_at) >= REPORT_INTERVAL_MS) {
+            *reported_at = Some(now);
+            self.triggered.push(trap.clone());
         }
     }
 }
 
-impl<C: Clock> Core<C> {
-    /// Keeps packets of a flow that has no SA, where one comes up for them. False: nobody wants them, and they are untouched.
+impl<C: Clock> WorkerCore<C> {
+    /// Queues or relays the packets of a flow without an SA. Returns false, leaving them untouched, if no trap matches.
     pub fn trap<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) -> bool {
         let Some(index) = self.traps.find(flow) else { return false };
         let segment = self.traps.all[index].0.segment;
         if !self.serves(segment) {
-            // Two nodes with different configurations would play ball with it.
-            match packets.are_passed_on() {
-                true => self.tally.relay[RelayDrop::Hops as usize] += packets.left() as u64,
-                false => self.pass_on_inner(segment, flow, packets),
+            // Relaying again could loop between two nodes with different configurations.
+            match packets.is_relayed() {
+                true => self.stats.relay[RelayDrop::Hops as usize] += packets.remaining() as u64,
+                false => self.relay_inner(segment, flow, packets),
             }
             return true;
         }
@@ -116,25 +116,25 @@ impl<C: Clock> Core<C> {
         while let Some(packet) = packets.next() {
             lost += u64::from(!self.traps.waiting.push(index, now, packet));
         }
-        self.tally.drops.add(DropReason::NoPolicy, lost);
-        self.traps.spring(index, now);
+        self.stats.drops.add(DropReason::NoPolicy, lost);
+        self.traps.trigger(index, now);
         true
     }
 
-    /// Sends what has waited for a child to these networks.
-    pub fn release(&mut self, remote: &[Selector], now: Millis) {
+    /// Sends the packets that waited for a Child SA to these networks.
+    pub fn release_trapped(&mut self, remote: &[Selector], now: Millis) {
         if self.traps.is_idle() {
             return;
         }
-        let meets = |own: &Selector| remote.iter().any(|other| own.intersect(other).is_some());
+        let overlaps = |own: &Selector| remote.iter().any(|other| own.intersect(other).is_some());
         for index in 0..self.traps.all.len() {
-            if !self.traps.waiting.holds(index) || !self.traps.all[index].0.remote.iter().any(meets) {
+            if !self.traps.waiting.contains(index) || !self.traps.all[index].0.remote.iter().any(overlaps) {
                 continue;
             }
             for packet in self.traps.waiting.take(index) {
                 match Flow::of(&packet) {
-                    Ok(flow) => self.send(now, &flow, &mut One(Some(&packet))),
-                    Err(_) => self.tally.drops.count(DropReason::Malformed),
+                    Ok(flow) => self.send(now, &flow, &mut SinglePacket(Some(&packet))),
+                    Err(_) => self.stats.drops.count(DropReason::Malformed),
                 }
             }
         }

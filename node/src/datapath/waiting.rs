@@ -1,76 +1,76 @@
-//! Inner packets whose SA has no committed number left, or that have no SA yet: they wait, within limits, in order.
+//! Bounded FIFO queues for inner packets whose SA has no committed sequence number left, or does not exist yet.
 //!
-//! Where a packet of a child waits, later ones queue behind it, so that a flow stays in order. This is the slow path
-//! and the only place of a worker that copies packets to the heap.
+//! Once a packet of a Child SA is queued, later ones queue behind it, which keeps flows in order. This is the slow
+//! path: it copies each packet to the heap.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 
 use ipsec::types::Millis;
 
-/// All packets that wait in one worker.
-const OCTETS_MAX: usize = 4 << 20;
+/// Maximum queued bytes per worker.
+const BYTES_MAX: usize = 4 << 20;
 
-/// Those that wait for one thing: about one super-packet and what follows it.
-const PACKETS_PER_LINE: usize = 256;
+/// Maximum packets per key: about one super-packet and the packets after it.
+const PACKETS_PER_QUEUE: usize = 256;
 
-/// A packet that waited longer is of no use to its sender.
+/// Maximum queueing time. Older packets are useless to their sender.
 const STALE_MS: u64 = 1_000;
 
-/// Packets in their order, each with when it came.
-type Line = VecDeque<(Millis, Box<[u8]>)>;
+/// Packets in order, with their arrival times.
+type PacketQueue = VecDeque<(Millis, Box<[u8]>)>;
 
-/// `K` says what they wait for: the numbers of a child, say.
+/// Packet queues, keyed by the awaited item, such as a Child SA that needs sequence numbers.
 #[derive(Debug)]
-pub(super) struct Waiting<K> {
-    lines: HashMap<K, Line>,
-    octets: usize,
+pub(super) struct WaitQueues<K> {
+    queues: HashMap<K, PacketQueue>,
+    bytes: usize,
     packets: usize,
 }
 
-impl<K> Default for Waiting<K> {
-    fn default() -> Waiting<K> {
-        Waiting { lines: HashMap::new(), octets: 0, packets: 0 }
+impl<K> Default for WaitQueues<K> {
+    fn default() -> WaitQueues<K> {
+        WaitQueues { queues: HashMap::new(), bytes: 0, packets: 0 }
     }
 }
 
-impl<K: Copy + Eq + Hash> Waiting<K> {
-    /// Keeps a copy of `packet`. False: there is no room.
+impl<K: Copy + Eq + Hash> WaitQueues<K> {
+    /// Queues a copy of `packet`. Returns false if there is no room.
     pub fn push(&mut self, key: K, now: Millis, packet: &[u8]) -> bool {
-        let queue = self.lines.entry(key).or_default();
-        let fits = self.octets + packet.len() <= OCTETS_MAX && queue.len() < PACKETS_PER_LINE;
+        let queue = self.queues.entry(key).or_default();
+        let fits = self.bytes + packet.len() <= BYTES_MAX && queue.len() < PACKETS_PER_QUEUE;
         if fits {
             queue.push_back((now, packet.into()));
-            self.octets += packet.len();
+            self.bytes += packet.len();
             self.packets += 1;
         } else if queue.is_empty() {
-            self.lines.remove(&key);
+            self.queues.remove(&key);
         }
         fits
     }
 
-    pub fn holds(&self, key: K) -> bool {
-        self.packets > 0 && self.lines.contains_key(&key)
+    pub fn contains(&self, key: K) -> bool {
+        self.packets > 0 && self.queues.contains_key(&key)
     }
 
-    /// Takes out what waits for `key`, oldest first.
+    /// Removes and returns the packets for `key`, oldest first.
     pub fn take(&mut self, key: K) -> impl Iterator<Item = Box<[u8]>> + use<K> {
-        let queue = self.lines.remove(&key).unwrap_or_default();
+        let queue = self.queues.remove(&key).unwrap_or_default();
         self.packets -= queue.len();
-        self.octets -= queue.iter().map(|(_, packet)| packet.len()).sum::<usize>();
+        self.bytes -= queue.iter().map(|(_, packet)| packet.len()).sum::<usize>();
         queue.into_iter().map(|(_, packet)| packet)
     }
 
-    /// Throws away what waited too long; how many.
+    /// Discards expired packets and returns their number.
     pub fn expire(&mut self, now: Millis) -> u64 {
         let before = self.packets;
         if before == 0 {
             return 0;
         }
-        let (octets, packets) = (&mut self.octets, &mut self.packets);
-        self.lines.retain(|_, queue| {
+        let (bytes, packets) = (&mut self.bytes, &mut self.packets);
+        self.queues.retain(|_, queue| {
             while let Some((_, packet)) = queue.pop_front_if(|(since, _)| now.since(*since) >= STALE_MS) {
-                *octets -= packet.len();
+                *bytes -= packet.len();
                 *packets -= 1;
             }
             !queue.is_empty()
@@ -78,15 +78,15 @@ impl<K: Copy + Eq + Hash> Waiting<K> {
         (before - self.packets) as u64
     }
 
-    /// Throws everything away; how many.
+    /// Discards all packets and returns their number.
     pub fn clear(&mut self) -> u64 {
         let packets = std::mem::take(self).packets;
         packets as u64
     }
 
-    /// What packets wait for.
+    /// Returns the keys that have queued packets.
     pub fn keys(&self) -> impl Iterator<Item = K> + '_ {
-        self.lines.keys().copied()
+        self.queues.keys().copied()
     }
 
     pub fn len(&self) -> usize {
@@ -104,33 +104,33 @@ mod tests {
     const B: ChildSpi = ChildSpi(0x0100_0002);
 
     #[test]
-    fn packets_come_out_in_order_and_only_their_own() {
-        let mut waiting = Waiting::default();
+    fn take_returns_packets_of_one_key_in_order() {
+        let mut waiting = WaitQueues::default();
         for (child, octet) in [(A, 1), (B, 2), (A, 3)] {
             assert!(waiting.push(child, Millis(0), &[octet]));
         }
         assert_eq!(waiting.len(), 3);
         let taken: Vec<_> = waiting.take(A).map(|packet| packet[0]).collect();
         assert_eq!((taken, waiting.len()), (vec![1, 3], 1));
-        assert!(!waiting.holds(A) && waiting.holds(B));
+        assert!(!waiting.contains(A) && waiting.contains(B));
     }
 
     #[test]
-    fn there_are_limits_of_number_size_and_time() {
-        let mut waiting = Waiting::default();
+    fn queues_are_limited_by_count_size_and_age() {
+        let mut waiting = WaitQueues::default();
         let mut kept = 0;
         while waiting.push(A, Millis(5), &[0; 100]) {
             kept += 1;
         }
-        assert_eq!(kept, PACKETS_PER_LINE);
+        assert_eq!(kept, PACKETS_PER_QUEUE);
         while waiting.push(ChildSpi(1_000 + kept as u32), Millis(900), &[0; 60_000]) {
             kept += 1;
         }
-        assert!(waiting.octets <= OCTETS_MAX && waiting.octets > OCTETS_MAX - 60_000);
+        assert!(waiting.bytes <= BYTES_MAX && waiting.bytes > BYTES_MAX - 60_000);
         assert_eq!(waiting.expire(Millis(1_004)), 0);
-        assert_eq!(waiting.expire(Millis(1_005)), PACKETS_PER_LINE as u64);
-        assert!(!waiting.holds(A));
+        assert_eq!(waiting.expire(Millis(1_005)), PACKETS_PER_QUEUE as u64);
+        assert!(!waiting.contains(A));
         waiting.expire(Millis(5_000));
-        assert_eq!((waiting.len(), waiting.octets, waiting.lines.len()), (0, 0, 0));
+        assert_eq!((waiting.len(), waiting.bytes, waiting.queues.len()), (0, 0, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! The loop of a worker thread: orders, sockets, device, reports; then wait.
+//! A worker thread's event loop: executes commands, reads the sockets and the TUN device, sends reports, then waits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,70 +10,70 @@ use ipsec::types::{ChildSpi, Millis, Segment};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
-use super::counters::{Counters, Tally};
-use super::early::Early;
-use super::handle::{SeenByAll, Worker};
-use super::held::{Forwarded, Held, Watched};
+use super::counters::{Counters, LocalCounters};
+use super::early::EarlyPackets;
+use super::handle::{SharedMacSides, Worker};
+use super::held::{Forwarded, ForwardedLog, HeldPackets};
 use super::inbound::Inbox;
-use super::message::{Closed, Order, Report};
-use super::outbound::{One, Replies};
-use super::ports::{self, Carries, Port};
-use super::relay::frame::What;
+use super::message::{ClosedSegment, WorkerCommand, WorkerReport};
+use super::outbound::{IcmpReplies, SinglePacket};
+use super::ports::{self, Port, PortKind};
+use super::relay::frame::RelayPayload;
 use super::relay::inlet::Outlet;
 use super::relay::{Owner, Relay, RelayDrop};
 use super::traps::Traps;
-use super::waiting::Waiting;
-use crate::datapath::lease::{Grip, Lease};
+use super::waiting::WaitQueues;
+use crate::datapath::lease::{Lease, LeaseSnapshot};
 use crate::io::clock::Clock;
-use crate::io::{Coalescer, InnerBatch, Inside, Kept, Poller, RecvBatch, Route};
+use crate::io::{Coalescer, InnerBatch, Inside, KeptSegments, Poller, RecvBatch, Route};
 
-/// Batches of orders in one lap; the packets get their turn in between.
-const ORDERS_PER_LAP: usize = 64;
+/// Maximum command batches per loop iteration, so that packets are not starved.
+const COMMANDS_PER_ITERATION: usize = 64;
 
-/// While packets wait for a grant, or events for room in the queue, a lap comes at least this often.
-const RESTLESS_MS: u32 = 10;
+/// Maximum wait between iterations while packets are queued or events wait for room in the report queue.
+const POLL_INTERVAL_MS: u32 = 10;
 
-/// Audit events at most this often: a flood of bad packets is one event, and a count.
-const AUDIT_EVERY_MS: u64 = 100;
+/// Minimum interval between audit events, so that a flood of bad packets yields one event and a count.
+const AUDIT_INTERVAL_MS: u64 = 100;
 
-/// Batches that are taken at once, where all that waits in a source is: more than a full buffer of the kernel holds.
-const WAITING_BATCHES_MAX: usize = 1_024;
+/// Maximum batches read when emptying a source: more than a full kernel buffer holds.
+const DRAIN_BATCHES_MAX: usize = 1_024;
 
 /// DSCP CS6, "internetwork control", for IKE (RFC 4594, 3.1).
 const IKE_TOS: u8 = 0xc0;
 
 /// The worker's ends of the queues.
 pub(super) struct Queues {
-    pub orders: mpsc::Receiver<Vec<Order>>,
-    pub reports: mpsc::Sender<Report>,
-    /// Set by who has woken us; cleared before the orders are looked at.
+    pub commands: mpsc::Receiver<Vec<WorkerCommand>>,
+    pub reports: mpsc::Sender<WorkerReport>,
+    /// Set by a thread that wakes the worker, and cleared before the commands are read.
     pub woken: Arc<AtomicBool>,
     pub lease: Lease,
 }
 
-/// What both directions work on.
-pub(super) struct Core<C> {
+/// The worker state that both directions share.
+pub(super) struct WorkerCore<C> {
     pub table: Table,
     pub ports: Vec<Port>,
-    pub waiting: Waiting<ChildSpi>,
+    pub waiting: WaitQueues<ChildSpi>,
     pub traps: Traps,
-    pub tally: Tally,
-    pub replies: Replies,
+    pub stats: LocalCounters,
+    pub replies: IcmpReplies,
     pub relay: Relay,
-    pub held: Held,
-    pub early: Early,
-    pub watched: Watched,
-    pub seen_by_all: SeenByAll,
-    /// Since the kernel was told what to show us. True at first: a worker that serves nothing is shown nothing.
+    pub held: HeldPackets,
+    pub early: EarlyPackets,
+    pub watched: ForwardedLog,
+    pub shared_mac: SharedMacSides,
+    /// The socket filters need updating. Initially true, so that a worker without segments receives nothing.
     pub served_changed: bool,
     pub clock: C,
-    /// Nothing is written without it.
-    pub lease: Grip,
+    /// Nothing is written without a valid lease.
+    pub lease: LeaseSnapshot,
 }
 
-/// A worker between two waits.
-pub(super) struct Lap<C> {
-    pub core: Core<C>,
+/// A worker's event loop, with its I/O buffers.
+pub(super) struct EventLoop<C> {
+    pub core: WorkerCore<C>,
     pub inside: Box<dyn Inside>,
     pub received: RecvBatch,
     pub read: InnerBatch,
@@ -86,49 +86,49 @@ pub(super) struct Lap<C> {
     audited: Option<Millis>,
 }
 
-/// Which sources may have something.
+/// The sources that may be readable.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Sources<'a> {
     All,
-    /// The ports by their place, and the device behind them.
+    /// Poller tokens: the port indices, followed by one for the TUN device.
     Some(&'a [u32]),
 }
 
-/// What a lap came to.
+/// The action after a loop iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Wait for the sources, at most so long.
+    /// Wait for input, with an optional timeout in milliseconds.
     Wait(Option<u32>),
-    /// The control side is gone.
-    End,
+    /// Exit, because the command queue is closed.
+    Exit,
 }
 
-impl<C: Clock> Lap<C> {
+impl<C: Clock> EventLoop<C> {
     pub fn new(
         worker: Worker,
         clock: C,
         counters: Arc<Counters>,
         queues: Queues,
         outlet: Outlet,
-    ) -> std::io::Result<Lap<C>> {
-        let Worker { ports, inside, seen_by_all } = worker;
+    ) -> std::io::Result<EventLoop<C>> {
+        let Worker { ports, inside, shared_mac } = worker;
         let coalescer = Coalescer::new(inside.offload());
-        Ok(Lap {
-            core: Core {
+        Ok(EventLoop {
+            core: WorkerCore {
                 table: Table::new(),
                 ports,
-                waiting: Waiting::default(),
+                waiting: WaitQueues::default(),
                 traps: Traps::default(),
-                tally: Tally::default(),
-                replies: Replies::default(),
+                stats: LocalCounters::default(),
+                replies: IcmpReplies::default(),
                 relay: Relay::new(),
-                held: Held::default(),
-                early: Early::default(),
-                watched: Watched::default(),
-                seen_by_all,
+                held: HeldPackets::default(),
+                early: EarlyPackets::default(),
+                watched: ForwardedLog::default(),
+                shared_mac,
                 served_changed: true,
                 clock,
-                lease: Grip::new(queues.lease.clone()),
+                lease: LeaseSnapshot::new(queues.lease.clone()),
             },
             inside,
             received: RecvBatch::new(),
@@ -143,142 +143,145 @@ impl<C: Clock> Lap<C> {
         })
     }
 
-    /// The life of the thread. Ends with the control side, or with a report when a socket or the device fails.
+    /// Runs until the command queue closes, or until a socket or the TUN device fails, which is reported.
     pub fn run(mut self, poller: &Poller) {
-        if let Err(error) = self.watch(poller).and_then(|()| self.laps(poller)) {
-            tracing::error!(%error, "packet worker ends");
-            // The queue may be full of packets' reports: this one is worth waiting for.
-            let _ = self.queues.reports.blocking_send(Report::Failed(error.to_string()));
+        if let Err(error) = self.register(poller).and_then(|()| self.run_loop(poller)) {
+            tracing::error!(%error, "datapath worker failed");
+            // The queue may be full of packet reports, but this one must not be lost.
+            let _ = self.queues.reports.blocking_send(WorkerReport::Failed(error.to_string()));
         }
     }
 
-    fn watch(&self, poller: &Poller) -> std::io::Result<()> {
-        for (place, port) in self.core.ports.iter().enumerate() {
+    fn register(&self, poller: &Poller) -> std::io::Result<()> {
+        for (index, port) in self.core.ports.iter().enumerate() {
             if let Some(fd) = port.outside.fd() {
-                poller.add(fd, place as u32)?;
+                poller.add(fd, index as u32)?;
             }
         }
         self.inside.fd().map_or(Ok(()), |fd| poller.add(fd, self.core.ports.len() as u32))
     }
 
-    fn laps(&mut self, poller: &Poller) -> std::io::Result<()> {
+    fn run_loop(&mut self, poller: &Poller) -> std::io::Result<()> {
         let mut timeout = None;
         loop {
             let ready = poller.wait(timeout)?;
-            match self.lap(Sources::Some(ready.tokens()))? {
+            match self.run_once(Sources::Some(ready.tokens()))? {
                 Next::Wait(ms) => timeout = ms,
-                Next::End => return Ok(()),
+                Next::Exit => return Ok(()),
             }
         }
     }
 
-    /// One lap: orders, what came in from outside, from other nodes and from inside, reports.
-    pub fn lap(&mut self, sources: Sources<'_>) -> std::io::Result<Next> {
+    /// Runs one iteration: commands, then outer, relayed and inner packets, then reports.
+    pub fn run_once(&mut self, sources: Sources<'_>) -> std::io::Result<Next> {
         let now = self.core.clock.now();
-        let Some(more_orders) = self.take_orders(now)? else { return Ok(Next::End) };
-        self.narrow()?;
-        self.let_go(now);
-        if self.core.lease.look(now) {
-            // Not before: what comes without a lease is thrown away, and the owner would close for nobody.
-            self.core.held.tell_opened(now);
-            self.take_packets(sources, now)?;
+        let Some(more_commands) = self.process_commands(now)? else { return Ok(Next::Exit) };
+        self.update_socket_filters()?;
+        self.process_released(now);
+        if self.core.lease.refresh(now) {
+            // Confirm `Open` only with a lease: otherwise the owner would close the segment while this node discards
+            // its packets.
+            self.core.held.notify_opened(now);
+            self.process_packets(sources, now)?;
         } else {
-            self.throw_away()?;
+            self.discard_queued()?;
         }
         let late = self.core.held.expire(now);
-        self.core.tally.relay[RelayDrop::Held as usize] += late;
+        self.core.stats.relay[RelayDrop::Held as usize] += late;
         let childless = self.core.early.expire(now);
-        self.core.tally.drops.add(DropReason::UnknownSpi, childless);
+        self.core.stats.drops.add(DropReason::UnknownSpi, childless);
         let stale = self.core.waiting.expire(now);
-        self.core.tally.drops.add(DropReason::Block, stale);
+        self.core.stats.drops.add(DropReason::Block, stale);
         let untrapped = self.core.traps.expire(now);
-        self.core.tally.drops.add(DropReason::NoPolicy, untrapped);
+        self.core.stats.drops.add(DropReason::NoPolicy, untrapped);
         for child in self.core.waiting.keys() {
-            self.core.table.nudge(child, now);
+            self.core.table.request_block(child, now);
         }
         self.core.flush();
         self.core.flush_relay();
         self.write_replies();
-        let restless = self.report(now)
+        let has_pending = self.report(now)
             | (self.core.waiting.len() > 0)
             | !self.core.traps.is_idle()
             | !self.core.held.is_empty()
             | !self.core.early.is_idle();
         self.publish();
-        Ok(Next::Wait(if more_orders {
+        Ok(Next::Wait(if more_commands {
             Some(0)
-        } else if restless {
-            Some(RESTLESS_MS)
+        } else if has_pending {
+            Some(POLL_INTERVAL_MS)
         } else {
             None
         }))
     }
 
-    /// What came in from outside, from other nodes and from inside.
-    fn take_packets(&mut self, sources: Sources<'_>, now: Millis) -> std::io::Result<()> {
+    /// Processes packets from the sockets, from other nodes and from the TUN device.
+    fn process_packets(&mut self, sources: Sources<'_>, now: Millis) -> std::io::Result<()> {
         let ports = self.core.ports.len();
         for port in 0..ports {
-            if sources.holds(port) {
-                self.inward(port, now)?;
+            if sources.contains(port) {
+                self.process_inbound(port, now)?;
             }
         }
-        self.relayed(now);
-        if sources.holds(ports) {
-            self.outward(now)?;
+        self.process_relayed(now);
+        if sources.contains(ports) {
+            self.process_outbound(now)?;
         }
         Ok(())
     }
 
-    /// Without a lease, and for what waited when one begins anew: others may have dealt with these packets already.
+    /// Discards all queued packets. Used without a lease and at the start of a new one, since other nodes may have
+    /// processed them.
     //= CL-48
-    fn throw_away(&mut self) -> std::io::Result<()> {
-        let mut thrown = self.core.waiting.clear() + self.core.traps.clear() + self.core.early.clear();
+    fn discard_queued(&mut self) -> std::io::Result<()> {
+        let mut discarded = self.core.waiting.clear() + self.core.traps.clear() + self.core.early.clear();
         for port in &mut self.core.ports {
-            for _ in 0..WAITING_BATCHES_MAX {
+            for _ in 0..DRAIN_BATCHES_MAX {
                 match port.outside.receive(&mut self.received)? {
                     0 => break,
-                    datagrams => thrown += datagrams as u64,
+                    datagrams => discarded += datagrams as u64,
                 }
             }
         }
-        for _ in 0..WAITING_BATCHES_MAX {
+        for _ in 0..DRAIN_BATCHES_MAX {
             match self.inside.receive(&mut self.read)? {
                 0 => break,
-                packets => thrown += packets as u64,
+                packets => discarded += packets as u64,
             }
         }
         if let Some(frames) = self.outlet.take() {
-            thrown += frames.ranges.len() as u64;
-            self.outlet.done(frames);
+            discarded += frames.ranges.len() as u64;
+            self.outlet.recycle(frames);
         }
-        self.core.tally.drops.add(DropReason::NoLease, thrown);
+        self.core.stats.drops.add(DropReason::NoLease, discarded);
         Ok(())
     }
 
-    /// Lets the kernel show us only what we serve, where everybody is shown everything.
-    fn narrow(&mut self) -> std::io::Result<()> {
+    /// In mode `shared-mac`, restricts the socket filters to the served and opened segments.
+    fn update_socket_filters(&mut self) -> std::io::Result<()> {
         let core = &mut self.core;
-        if !core.seen_by_all.outside || !std::mem::take(&mut core.served_changed) {
+        if !core.shared_mac.outside || !std::mem::take(&mut core.served_changed) {
             return Ok(());
         }
-        let shown = |segment: &Segment| core.table.served(*segment).is_some() || core.held.wants(*segment);
-        let kept = Kept::of(Segment::all().filter(shown));
+        let is_wanted =
+            |segment: &Segment| core.table.served(*segment).is_some() || core.held.is_open(*segment);
+        let kept = KeptSegments::of(Segment::all().filter(is_wanted));
         for port in &mut core.ports {
-            port.outside.keep(&kept, port.carries == Carries::NatT)?;
+            port.outside.set_filter(&kept, port.carries == PortKind::NatT)?;
         }
         Ok(())
     }
 
-    /// Carries out what waits in the queue. Whether more waits; `None` when the control side is gone.
-    fn take_orders(&mut self, now: Millis) -> std::io::Result<Option<bool>> {
+    /// Executes queued commands. Returns whether more may be waiting, or `None` if the queue is closed.
+    fn process_commands(&mut self, now: Millis) -> std::io::Result<Option<bool>> {
         self.queues.woken.store(false, Ordering::SeqCst);
-        for _ in 0..ORDERS_PER_LAP {
-            match self.queues.orders.try_recv() {
-                Ok(orders) => {
-                    if orders.iter().any(|order| matches!(order, Order::Close { .. })) {
+        for _ in 0..COMMANDS_PER_ITERATION {
+            match self.queues.commands.try_recv() {
+                Ok(commands) => {
+                    if commands.iter().any(|command| matches!(command, WorkerCommand::Close { .. })) {
                         self.catch_up(now)?;
                     }
-                    orders.into_iter().for_each(|order| self.core.obey(order, now));
+                    commands.into_iter().for_each(|command| self.core.execute(command, now));
                 }
                 Err(TryRecvError::Empty) => return Ok(Some(false)),
                 Err(TryRecvError::Disconnected) => return Ok(None),
@@ -287,47 +290,47 @@ impl<C: Clock> Lap<C> {
         Ok(Some(true))
     }
 
-    /// Deals with all that has come by now, before a segment is given away. Where every node is shown everything, what came
-    /// before the next owner opened was shown to it in vain: it is for us, however late we come to it.
+    /// Processes all packets received so far, before a segment is closed. In mode `shared-mac` the next owner has
+    /// dropped its copies of packets that arrived before `Open`, so this node must process them, however late.
     fn catch_up(&mut self, now: Millis) -> std::io::Result<()> {
-        let SeenByAll { outside, inside } = self.core.seen_by_all;
+        let SharedMacSides { outside, inside } = self.core.shared_mac;
         if !self.core.holds_lease() {
             return Ok(());
         }
         let ports = if outside { self.core.ports.len() } else { 0 };
         for port in 0..ports {
-            let mut left = WAITING_BATCHES_MAX;
-            while left > 0 && self.inward(port, now)? {
+            let mut left = DRAIN_BATCHES_MAX;
+            while left > 0 && self.process_inbound(port, now)? {
                 left -= 1;
             }
         }
-        let mut left = if inside { WAITING_BATCHES_MAX } else { 0 };
-        while left > 0 && self.outward(now)? {
+        let mut left = if inside { DRAIN_BATCHES_MAX } else { 0 };
+        while left > 0 && self.process_outbound(now)? {
             left -= 1;
         }
         Ok(())
     }
 
-    /// Hands over events and IKE messages; true: some events still wait for room.
+    /// Sends IKE messages and events to the control side. Returns true if events are still waiting for room.
     fn report(&mut self, now: Millis) -> bool {
-        if let Some(batch) = self.inbox.take(&self.queues.reports, &mut self.core.tally) {
-            // There was room a moment ago, and we are not the only worker.
-            if let Err(error) = self.queues.reports.try_send(Report::Ike(batch))
-                && let Report::Ike(batch) = error.into_inner()
+        if let Some(batch) = self.inbox.take(&self.queues.reports, &mut self.core.stats) {
+            // Another worker may have filled the queue since the check.
+            if let Err(error) = self.queues.reports.try_send(WorkerReport::Ike(batch))
+                && let WorkerReport::Ike(batch) = error.into_inner()
             {
-                self.core.tally.drops.add(DropReason::IkeOverload, batch.len() as u64);
+                self.core.stats.drops.add(DropReason::IkeOverload, batch.len() as u64);
             }
         }
-        let sprung = self.core.traps.take_sprung();
-        if !sprung.is_empty() {
-            // Without room the next packet tells it again.
-            let _ = self.queues.reports.try_send(Report::Sprung(sprung));
+        let triggered = self.core.traps.take_triggered();
+        if !triggered.is_empty() {
+            // If the queue is full, a later packet reports the trap again.
+            let _ = self.queues.reports.try_send(WorkerReport::TrapsTriggered(triggered));
         }
         if !self.core.table.has_events() {
             return false;
         }
         let Ok(room) = self.queues.reports.try_reserve() else { return true };
-        let mut may_audit = self.audited.is_none_or(|last| now.since(last) >= AUDIT_EVERY_MS);
+        let mut may_audit = self.audited.is_none_or(|last| now.since(last) >= AUDIT_INTERVAL_MS);
         let mut events: Vec<Event> = Vec::new();
         for event in self.core.table.events() {
             if matches!(event, Event::UnknownSpi { .. } | Event::Audit { .. }) {
@@ -339,142 +342,143 @@ impl<C: Clock> Lap<C> {
             events.push(event);
         }
         if !events.is_empty() {
-            room.send(Report::Events(events));
+            room.send(WorkerReport::Events(events));
         }
         false
     }
 
-    /// Fills the queue to the control side; with how many reports.
+    /// Fills the report queue and returns the number of reports added.
     #[cfg(test)]
     pub fn fill_reports(&self) -> usize {
-        (0..).take_while(|_| self.queues.reports.try_send(Report::Events(vec![])).is_ok()).count()
+        (0..).take_while(|_| self.queues.reports.try_send(WorkerReport::Events(vec![])).is_ok()).count()
     }
 
     fn publish(&mut self) {
         let core = &mut self.core;
         let mut drops = core.table.drops().clone();
-        drops.merge(&core.tally.drops);
-        self.counters.publish(&core.tally, core.waiting.len(), &drops);
+        drops.merge(&core.stats.drops);
+        self.counters.publish(&core.stats, core.waiting.len(), &drops);
         let mut io = *self.inside.drops();
         core.ports.iter().for_each(|port| io.merge(port.outside.drops()));
         self.counters.publish_io(&io);
     }
 }
 
-impl<C: Clock> Core<C> {
-    /// An order that no longer fits is ignored: the log has moved on, and later orders say where to.
-    fn obey(&mut self, order: Order, now: Millis) {
-        let outcome = match order {
-            Order::Serve { segment, epoch } => {
+impl<C: Clock> WorkerCore<C> {
+    /// Executes a command. A stale one is ignored: the log has advanced, and later commands bring the worker up to
+    /// date.
+    fn execute(&mut self, command: WorkerCommand, now: Millis) {
+        let outcome = match command {
+            WorkerCommand::Serve { segment, epoch } => {
                 self.served_changed = true;
                 self.table.serve(segment, epoch)
             }
-            Order::Unserve { segment } => {
+            WorkerCommand::Unserve { segment } => {
                 self.served_changed = true;
                 self.table.unserve(segment);
                 self.early.release_segment(segment);
                 Ok(())
             }
-            Order::Install(install) => {
+            WorkerCommand::Install(install) => {
                 let (child, remote) = (install.child.spi_in, install.child.remote_ts.clone());
                 let outcome = self.table.install(*install, &mut OsRng);
                 self.early.release(child);
                 self.resume(child, now);
-                self.release(&remote, now);
+                self.release_trapped(&remote, now);
                 outcome
             }
-            Order::Grant { child, block } => {
+            WorkerCommand::Grant { child, block } => {
                 let outcome = self.table.grant(child, block, &mut OsRng);
                 self.resume(child, now);
                 outcome
             }
-            Order::Remove { child } => {
+            WorkerCommand::Remove { child } => {
                 let lost = self.waiting.take(child).count();
-                self.tally.drops.add(DropReason::Block, lost as u64);
+                self.stats.drops.add(DropReason::Block, lost as u64);
                 self.table.remove(child)
             }
-            Order::Expect { ike, child } => {
+            WorkerCommand::Expect { ike, child } => {
                 let lost = self.early.expect(ike, child);
-                self.tally.drops.add(DropReason::UnknownSpi, lost);
+                self.stats.drops.add(DropReason::UnknownSpi, lost);
                 Ok(())
             }
-            Order::Moved { ike, path } => {
-                self.table.moved(ike, path);
+            WorkerCommand::Moved { ike, path } => {
+                self.table.set_ike_path(ike, path);
                 Ok(())
             }
-            Order::Confirm { child } => self.table.confirm(child),
-            Order::RaiseEdge { child, edge } => self.table.raise_edge(child, edge),
-            Order::PathMtu { ike, octets } => {
-                self.path_mtu(ike, octets);
+            WorkerCommand::Confirm { child } => self.table.confirm(child),
+            WorkerCommand::RaiseEdge { child, edge } => self.table.raise_edge(child, edge),
+            WorkerCommand::PathMtu { ike, octets } => {
+                self.update_path_mtu(ike, octets);
                 Ok(())
             }
-            Order::Send(datagrams) => {
+            WorkerCommand::Send(datagrams) => {
                 datagrams.iter().for_each(|datagram| self.send_ike(datagram));
                 Ok(())
             }
-            Order::Link(link) => {
+            WorkerCommand::Link(link) => {
                 self.relay.set_link(link);
                 Ok(())
             }
-            Order::Owners(owners) => {
+            WorkerCommand::Owners(owners) => {
                 for (segment, owner) in owners {
                     self.relay.set_owner(segment, owner);
-                    self.heed(segment, owner);
+                    self.redirect_held(segment, owner);
                 }
                 Ok(())
             }
-            Order::Open { segment, epoch, opened } => {
+            WorkerCommand::Open { segment, epoch, opened } => {
                 self.served_changed = true;
                 self.held.open(segment, epoch, now, opened);
                 Ok(())
             }
-            Order::Release { segment, forwarded } => {
-                let twice = self.held.release(segment, forwarded);
-                self.tally.relay[RelayDrop::SeenByAll as usize] += twice;
+            WorkerCommand::Release { segment, forwarded } => {
+                let duplicates = self.held.release(segment, forwarded);
+                self.stats.relay[RelayDrop::SeenByAll as usize] += duplicates;
                 Ok(())
             }
-            Order::Abandon { segment } => {
+            WorkerCommand::Abandon { segment } => {
                 self.served_changed = true;
                 let lost = self.held.abandon(segment);
-                self.tally.relay[RelayDrop::Held as usize] += lost;
+                self.stats.relay[RelayDrop::Held as usize] += lost;
                 self.watched.end(segment);
                 Ok(())
             }
-            Order::Watch { segment, key, watched } => {
-                if self.seen_by_all.inside {
+            WorkerCommand::Watch { segment, key, watched } => {
+                if self.shared_mac.inside {
                     self.watched.begin(segment, key);
                 }
-                // Who has given up waiting gives up the move, too.
+                // A caller that stopped waiting also abandons the migration.
                 let _ = watched.send(());
                 Ok(())
             }
-            Order::Close { segment, next, closed } => {
-                // Without an answer the segment comes back under a new epoch.
+            WorkerCommand::Close { segment, next, closed } => {
+                // If the caller is gone, the segment is served again with a new epoch.
                 let _ = closed.send(self.close(segment, next, now));
                 Ok(())
             }
-            Order::Turn(taken) => {
-                // Who has given up waiting needs no answer.
-                let _ = taken.send(());
+            WorkerCommand::Ping(reply) => {
+                // The caller may have stopped waiting.
+                let _ = reply.send(());
                 Ok(())
             }
-            Order::Reaches { ike, remote } => {
-                self.relay.set_reach(ike, remote);
+            WorkerCommand::RemoteSelectors { ike, remote } => {
+                self.relay.set_remote_selectors(ike, remote);
                 Ok(())
             }
-            Order::Traps(traps) => {
+            WorkerCommand::Traps(traps) => {
                 let lost = self.traps.set(traps);
-                self.tally.drops.add(DropReason::NoPolicy, lost);
+                self.stats.drops.add(DropReason::NoPolicy, lost);
                 Ok(())
             }
         };
         if let Err(refused) = outcome {
-            tracing::debug!(?refused, "order not carried out");
+            tracing::debug!(?refused, "datapath command not executed");
         }
     }
 
-    /// Gives the segment up to `next`, and with it the packets that wait for numbers here.
-    fn close(&mut self, segment: Segment, next: Owner, now: Millis) -> Closed {
+    /// Stops serving the segment, and relays its packets that wait for sequence numbers to `next`.
+    fn close(&mut self, segment: Segment, next: Owner, now: Millis) -> ClosedSegment {
         self.served_changed = true;
         self.flush();
         let children = self.table.close(segment, now);
@@ -483,81 +487,81 @@ impl<C: Clock> Core<C> {
         let mut forwarded = self.watched.end(segment);
         for child in &children {
             for packet in self.waiting.take(child.spi_in) {
-                // The next owner may have seen it, too: it gets it from us.
-                if self.seen_by_all.inside {
-                    forwarded.note(&packet);
+                // The next owner may hold its own copy, which it must skip in favour of the relayed one.
+                if self.shared_mac.inside {
+                    forwarded.record(&packet);
                 }
                 match Flow::of(&packet) {
-                    Ok(flow) => self.pass_on_inner(segment, &flow, &mut One(Some(&packet))),
-                    Err(_) => self.tally.drops.count(DropReason::Malformed),
+                    Ok(flow) => self.relay_inner(segment, &flow, &mut SinglePacket(Some(&packet))),
+                    Err(_) => self.stats.drops.count(DropReason::Malformed),
                 }
             }
         }
-        Closed { children, forwarded }
+        ClosedSegment { children, forwarded }
     }
 
-    /// The log names another node for a segment that was on its way here, since its owner died in the middle of the move:
-    /// what waits for it goes on to that node, and so does all that comes.
-    fn heed(&mut self, segment: Segment, owner: Option<Owner>) {
+    /// Ends the hold on a segment that was migrating here if the log assigns it to another node, as when its owner died
+    /// during the migration. Held and future packets then go to that node.
+    fn redirect_held(&mut self, segment: Segment, owner: Option<Owner>) {
         if !owner.is_some_and(|owner| owner.node.is_some() && self.held.awaits(segment, owner.epoch)) {
             return;
         }
         self.served_changed = true;
-        let SeenByAll { outside, inside } = self.seen_by_all;
+        let SharedMacSides { outside, inside } = self.shared_mac;
         if outside || inside {
             let seen = self.held.abandon(segment);
-            self.tally.relay[RelayDrop::SeenByAll as usize] += seen;
+            self.stats.relay[RelayDrop::SeenByAll as usize] += seen;
         } else {
             self.held.release(segment, Forwarded::default());
         }
     }
 
-    /// Keeps a packet for a segment that is on its way here.
-    pub fn hold(&mut self, segment: Segment, what: What, tos: u8, packet: &[u8]) {
-        if !self.held.hold(segment, what, tos, packet) {
-            self.tally.count_relay(RelayDrop::Held);
+    /// Holds a packet for a segment that is migrating to this node.
+    pub fn hold(&mut self, segment: Segment, payload: RelayPayload, tos: u8, packet: &[u8]) {
+        if !self.held.hold(segment, payload, tos, packet) {
+            self.stats.count_relay(RelayDrop::Held);
         }
     }
 
     pub(super) fn send_ike(&mut self, datagram: &Datagram) {
-        let Some(place) = ports::for_ike(&self.ports, datagram.local) else {
-            return self.tally.drops.count(DropReason::NoSocket);
+        let Some(index) = ports::for_ike(&self.ports, datagram.local) else {
+            return self.stats.drops.count(DropReason::NoSocket);
         };
-        let marker: &[u8] = match self.ports[place].carries {
-            Carries::NatT => &ipsec::spec::NON_ESP_MARKER,
+        let marker: &[u8] = match self.ports[index].carries {
+            PortKind::NatT => &ipsec::spec::NON_ESP_MARKER,
             _ => &[],
         };
         let len = marker.len() + datagram.octets.len();
-        if self.ports[place].batch.slot(len).is_none() {
-            self.flush_port(place);
+        if self.ports[index].batch.slot(len).is_none() {
+            self.flush_port(index);
         }
-        let port = &mut self.ports[place];
-        let Some(slot) = port.batch.slot(len) else { return self.tally.drops.count(DropReason::TooBig) };
+        let port = &mut self.ports[index];
+        let Some(slot) = port.batch.slot(len) else { return self.stats.drops.count(DropReason::TooBig) };
         slot[..marker.len()].copy_from_slice(marker);
         slot[marker.len()..].copy_from_slice(&datagram.octets);
         port.batch.commit(Route { peer: datagram.peer, tos: IKE_TOS }, len);
-        self.tally.ike_out += 1;
+        self.stats.ike_out += 1;
     }
 
-    /// Sends what is ready in every port.
+    /// Sends the pending batch of every port.
     pub fn flush(&mut self) {
-        for place in 0..self.ports.len() {
-            self.flush_port(place);
+        for index in 0..self.ports.len() {
+            self.flush_port(index);
         }
     }
 
-    /// Sends what is ready in one port, if we hold the lease at this moment.
+    /// Sends one port's pending batch, or drops it if the lease is not valid now.
     //= CL-18
-    pub fn flush_port(&mut self, place: usize) {
-        if self.ports[place].batch.is_empty() {
+    pub fn flush_port(&mut self, index: usize) {
+        if self.ports[index].batch.is_empty() {
             return;
         }
-        let holds = self.holds_lease();
-        let port = &mut self.ports[place];
-        if holds {
+        let has_lease = self.holds_lease();
+        let port = &mut self.ports[index];
+        if has_lease {
             port.outside.send(&mut port.batch);
         } else {
-            self.tally.drops.add(DropReason::NoLease, port.batch.len() as u64);
+            self.stats.drops.add(DropReason::NoLease, port.batch.len() as u64);
             port.batch.clear();
         }
     }
@@ -568,10 +572,10 @@ impl<C: Clock> Core<C> {
 }
 
 impl Sources<'_> {
-    fn holds(self, place: usize) -> bool {
+    fn contains(self, index: usize) -> bool {
         match self {
             Sources::All => true,
-            Sources::Some(tokens) => tokens.contains(&(place as u32)),
+            Sources::Some(tokens) => tokens.contains(&(index as u32)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The arguments of `pontoon demo`; what it does is not this module's matter.
+//! The arguments of `pontoon demo`. The demo is implemented in `demo`.
 
 use clap::{Args, ValueEnum};
 
@@ -6,16 +6,16 @@ use crate::config::units;
 
 #[derive(Clone, Debug, Args)]
 pub struct DemoArgs {
-    /// How many nodes; as many as this version can demonstrate when it is not said
+    /// Number of nodes [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: Option<u8>,
-    /// What to kill in the middle of the download
+    /// The node to kill during the download
     #[arg(long, value_enum, default_value_t = Kill::Owner)]
     pub kill: Kill,
-    /// Drain the owner instead
+    /// Drain the owner instead of killing a node
     #[arg(long, conflicts_with = "kill")]
     pub drain: bool,
-    /// How much to download
+    /// Size of the download
     #[arg(long, default_value = "256MiB", value_parser = size)]
     pub size: u64,
     /// Leave everything running afterwards
@@ -29,13 +29,13 @@ pub enum Kill {
     Owner,
     /// The Raft leader
     Leader,
-    /// Nothing
+    /// No node
     None,
 }
 
 fn size(text: &str) -> Result<u64, String> {
     match units::octets(text) {
         Some(octets) if octets > 0 => Ok(octets),
-        _ => Err("a number and a unit: KiB, MiB, GiB, kB, MB or GB".to_owned()),
+        _ => Err("expected a number and a unit: KiB, MiB, GiB, kB, MB or GB".to_owned()),
     }
 }

@@ -1,7 +1,7 @@
-//! What the client has seen of the gateway on the wire: every sequence number and every IV, each at most once (I1).
+//! Records the gateway's packets at the client, to check that no sequence number or IV repeats (I1).
 //!
-//! The numbers of a sender come in order, so a set of them is a few intervals, whatever the size of the file. The
-//! upper 24 bits of an IV are the epoch (DESIGN, 5): a packet of a new epoch comes from another process.
+//! A sender's numbers arrive in order, so a few intervals represent them whatever the file size. The upper 24 bits of
+//! an IV are the epoch (docs/architecture.md): a packet with a new epoch comes from another process.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 
 use super::protocol::Resumed;
 
-/// Octets of SPI, number and explicit IV.
-const HEAD: usize = 16;
-/// Bits of the counter behind the epoch in an IV.
+/// Length in octets of the SPI, sequence number and explicit IV.
+const HEADER_LEN: usize = 16;
+/// Width of the counter that follows the epoch in an IV.
 const COUNTER_BITS: u32 = 40;
 
-/// A set of numbers, kept as intervals: first to last, both inside.
+/// A set of numbers, stored as inclusive intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Numbers {
+pub struct IntervalSet {
     intervals: BTreeMap<u64, u64>,
 }
 
-impl Numbers {
-    /// False when it was there already.
+impl IntervalSet {
+    /// Inserts `number`. Returns false if it was already present.
     pub fn insert(&mut self, number: u64) -> bool {
         let below = self.intervals.range(..=number).next_back().map(|(&first, &last)| (first, last));
         if below.is_some_and(|(_, last)| number <= last) {
@@ -37,16 +37,16 @@ impl Numbers {
         true
     }
 
-    /// How many intervals there are: one more than there are holes.
+    /// Returns the number of intervals, which is one more than the number of gaps.
     #[cfg(test)]
-    fn pieces(&self) -> usize {
+    fn interval_count(&self) -> usize {
         self.intervals.len()
     }
 }
 
-/// The record of one client.
+/// The packets observed by one client.
 #[derive(Debug, Default)]
-pub struct Wire {
+pub struct WireRecorder {
     senders: HashMap<u32, Sender>,
     report: WireReport,
     last_packet: Option<Instant>,
@@ -55,11 +55,11 @@ pub struct Wire {
 
 #[derive(Debug, Default)]
 struct Sender {
-    numbers: Numbers,
-    ivs: Numbers,
+    numbers: IntervalSet,
+    ivs: IntervalSet,
 }
 
-/// The sum of it.
+/// Totals of the observed packets.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WireReport {
     /// ESP packets from the gateway.
@@ -71,15 +71,15 @@ pub struct WireReport {
     pub longest_silence_ms: f64,
 }
 
-impl Wire {
-    /// An IKE message, in either direction, since the tunnel came up.
-    pub fn ike(&mut self) {
+impl WireRecorder {
+    /// Counts an IKE message, in either direction, after the tunnel came up.
+    pub fn record_ike(&mut self) {
         self.report.ike_messages += 1;
     }
 
-    /// An ESP packet from the gateway, still sealed. Tells when it is the first of a new epoch.
-    pub fn esp(&mut self, packet: &[u8], now: Instant) -> Option<Resumed> {
-        let head: &[u8; HEAD] = packet.first_chunk()?;
+    /// Records a sealed ESP packet from the gateway. Returns `Some` if it is the first of a new epoch.
+    pub fn record_esp(&mut self, packet: &[u8], now: Instant) -> Option<Resumed> {
+        let head: &[u8; HEADER_LEN] = packet.first_chunk()?;
         let word = |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let (spi, number) = (word(0), word(4));
         let iv = u64::from(word(8)) << 32 | u64::from(word(12));
@@ -116,9 +116,9 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_one_interval() {
-        let mut numbers = Numbers::default();
-        for (number, new, pieces) in [
+    fn adjacent_numbers_merge_into_one_interval() {
+        let mut numbers = IntervalSet::default();
+        for (number, new, intervals) in [
             (5, true, 1),
             (7, true, 2),
             (6, true, 1),
@@ -129,52 +129,52 @@ mod tests {
             (u64::MAX, false, 2),
             (0, true, 3),
         ] {
-            assert_eq!((numbers.insert(number), numbers.pieces()), (new, pieces), "{number}");
+            assert_eq!((numbers.insert(number), numbers.interval_count()), (new, intervals), "{number}");
         }
     }
 
     proptest! {
         #[test]
         fn a_set_is_a_set(numbers in prop::collection::vec(0u64..40, 0..80)) {
-            let (mut ours, mut std) = (Numbers::default(), std::collections::BTreeSet::new());
+            let (mut ours, mut std) = (IntervalSet::default(), std::collections::BTreeSet::new());
             for number in numbers {
                 prop_assert_eq!(ours.insert(number), std.insert(number));
             }
             let holes = std.iter().zip(std.iter().skip(1)).filter(|(a, b)| *a + 1 < **b).count();
-            prop_assert_eq!(ours.pieces(), if std.is_empty() { 0 } else { holes + 1 });
+            prop_assert_eq!(ours.interval_count(), if std.is_empty() { 0 } else { holes + 1 });
         }
     }
 
     #[test]
     fn repeats_are_found_per_spi() {
-        let mut wire = Wire::default();
+        let mut wire = WireRecorder::default();
         let now = Instant::now();
         for packet in [
             packet(256, 1, 1, 0),
             packet(256, 2, 1, 1),
-            // Another key: the same numbers are fine.
+            // A different SA may use the same numbers.
             packet(257, 1, 1, 0),
             packet(256, 2, 1, 2),
             packet(256, 3, 1, 2),
         ] {
-            wire.esp(&packet, now);
+            wire.record_esp(&packet, now);
         }
         let report = wire.report();
         assert_eq!((report.esp_packets, report.numbers_twice, report.ivs_twice), (5, 1, 1));
-        assert_eq!(wire.esp(&[0; HEAD - 1], now), None, "too short for a packet");
+        assert_eq!(wire.record_esp(&[0; HEADER_LEN - 1], now), None, "too short for a packet");
         assert_eq!(wire.report().esp_packets, 5);
     }
 
     #[test]
-    fn a_new_epoch_is_told_with_the_silence_before_it() {
-        let mut wire = Wire::default();
+    fn new_epoch_is_reported_with_preceding_gap() {
+        let mut wire = WireRecorder::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        assert_eq!(wire.esp(&packet(256, 1, 3, 0), at(0)), None, "nothing was before");
-        assert_eq!(wire.esp(&packet(256, 2, 3, 1), at(10)), None);
-        let resumed = wire.esp(&packet(256, 10_001, 4, 0), at(60));
+        assert_eq!(wire.record_esp(&packet(256, 1, 3, 0), at(0)), None, "no earlier epoch");
+        assert_eq!(wire.record_esp(&packet(256, 2, 3, 1), at(10)), None);
+        let resumed = wire.record_esp(&packet(256, 10_001, 4, 0), at(60));
         assert_eq!(resumed, Some(Resumed { silence_ms: 50.0, epoch: 4, last: 2, first: 10_001 }));
-        assert_eq!(wire.esp(&packet(256, 10_002, 4, 1), at(61)), None);
+        assert_eq!(wire.record_esp(&packet(256, 10_002, 4, 1), at(61)), None);
         assert_eq!(wire.report().longest_silence_ms, 50.0);
     }
 }

@@ -1,16 +1,17 @@
-//! `pontoon demo`: a gateway of several nodes, a client and a server on this machine, a download through the tunnel,
-//! and a failure in the middle of it, with nothing installed and, where user namespaces are allowed, without root.
+//! `pontoon demo`: runs a gateway cluster, a client and a server on this machine, downloads a file through the tunnel,
+//! and injects a failure during the download. Installs nothing, and needs no root where user namespaces are allowed.
 //!
 //! ```text
 //!   demo ── user, mount and network namespace: the bridges
-//!     ├──── edge-1, edge-2, ...: network namespace each ── node (`pontoon run`), killed without its machine
-//!     ├──── client: network namespace, ipsec::client, TUN, HTTP client, records what it sees
+//!     ├──── edge-1, edge-2, ...: network namespace each ── node (`pontoon run`), can be killed separately
+//!     ├──── client: network namespace, ipsec::client, TUN, HTTP client, packet recorder
 //!     └──── server: network namespace, HTTP server
 //! ```
 //!
-//! `sandbox` makes the namespaces, `net` the bridges and cables, `part` the processes, which speak `protocol`; `gateway`
-//! is the cluster as an administrator handles it, `machine`, `client` and `server` are the lives of the parts (`tunnel`,
-//! `ledger`, `transfer`); `show` tells the story and `verdict` judges it. All of it is also the smoke test of a release.
+//! `sandbox` creates the namespaces, `net` the bridges and veth pairs, and `part` the subprocesses, which exchange
+//! `protocol` messages. `gateway` administers the cluster. `machine`, `client` and `server` are the subprocesses' main
+//! loops, supported by `tunnel`, `ledger` and `transfer`. `show` prints progress and `results` checks the outcome. The
+//! demo is also the smoke test of a release.
 
 mod args;
 mod client;
@@ -37,180 +38,187 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub use self::args::{DemoArgs, Kill};
 use crate::config::Timing;
 use crate::config::units::grouped;
-use crate::error::{Exit, Fault, StartError};
+use crate::error::{Exit, StartError, UserError};
 use crate::output::Output;
 
 use gateway::Gateway;
 use net::Net;
-use part::{Part, Role};
+use part::{Role, Subprocess};
 use protocol::{FromClient, FromMachine, FromServer, ToClient, ToServer, Up};
-use results::{Evidence, Failure};
+use results::{Failure, Observations};
 use sandbox::Sandbox;
-use show::Show;
+use show::ProgressPrinter;
 
 pub use results::{Gap, Summary};
 pub(crate) use tunnel::{CLIENT_ID, GATEWAY_ID, config as client_config};
 
-/// How many nodes, unless it is said: the smallest number that survives the loss of one.
+/// Default number of nodes: the smallest cluster that survives the loss of one.
 const NODES: u8 = 3;
 
-/// The failure comes when this part of the file is there, in percent, and the server keeps the end of the file back
-/// from this part on until it has come: however small the file, the failure is in the middle of the download.
+/// Download progress, in percent, at which the failure is injected. The server pauses at `HOLD_AT` percent until then,
+/// so that the failure interrupts the download however small the file is.
 const KILL_AT: u64 = 35;
 const HOLD_AT: u64 = 75;
 
-/// Runs the demonstration, or the part of it that this process is.
-pub fn run(args: &DemoArgs, out: &Output) -> Result<(), Fault> {
+/// Runs the demo or, in one of its subprocesses, that process's role.
+pub fn run(args: &DemoArgs, out: &Output) -> Result<(), UserError> {
     if let Some(role) = Role::of_this_process() {
-        part::end_with_parent()?;
+        part::exit_with_parent()?;
         return match role {
-            Role::Machine => machine::live(),
-            Role::Node => machine::become_node(),
-            Role::Client => client::live(),
-            Role::Server => server::live(),
+            Role::Machine => machine::run(),
+            Role::Node => machine::exec_node(),
+            Role::Client => client::run(),
+            Role::Server => server::run(),
         };
     }
-    refuse(args)?;
+    validate_args(args)?;
     let sandbox = sandbox::enter()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Fault::failed("cannot start a runtime").why(error))?;
-    let ended = runtime.block_on(stage(args, out, sandbox));
-    // A call to a node that is gone may still wait for its time limit.
+    let runtime = runtime.map_err(|error| UserError::failed("cannot start a runtime").why(error))?;
+    let result = runtime.block_on(run_and_clean_up(args, out, sandbox));
+    // A call to a dead node may still be waiting for its timeout.
     runtime.shutdown_background();
-    match ended {
-        // Whoever has closed the output has seen enough.
+    match result {
+        // The reader closed stdout, which is not an error.
         Err(fault) if fault.exit == Exit::Done => Ok(()),
-        ended => ended,
+        result => result,
     }
 }
 
-/// What cannot be shown with so many nodes.
-fn refuse(args: &DemoArgs) -> Result<(), Fault> {
+/// Rejects node counts that cannot demonstrate the requested failure.
+fn validate_args(args: &DemoArgs) -> Result<(), UserError> {
     match (args.nodes, args.drain) {
-        (Some(2), _) => Err(Fault::usage("two nodes survive no failure")
-            .why("with one of them gone the other is no majority")
-            .attempt("pontoon demo --nodes 3")),
-        (Some(1), true) => Err(Fault::usage("one node has nobody to drain to")
-            .attempt("pontoon demo --drain")
-            .attempt("pontoon demo --nodes 1   (it is killed and started again)")),
+        (Some(2), _) => Err(UserError::usage("two nodes cannot survive a failure")
+            .why("the remaining node would not have a quorum")
+            .hint("pontoon demo --nodes 3")),
+        (Some(1), true) => Err(UserError::usage("one node has no peer to drain to")
+            .hint("pontoon demo --drain")
+            .hint("pontoon demo --nodes 1   (the node is killed and restarted)")),
         _ => Ok(()),
     }
 }
 
-/// Builds the world, plays in it, and takes it down whatever came of it.
-async fn stage(args: &DemoArgs, out: &Output, sandbox: Sandbox) -> Result<(), Fault> {
+/// Runs the scenario, then tears down the environment whatever the outcome.
+async fn run_and_clean_up(args: &DemoArgs, out: &Output, sandbox: Sandbox) -> Result<(), UserError> {
     let mut interrupts = Interrupts::new()?;
-    let mut world = World::new()?;
-    let ended = tokio::select! {
-        ended = play(args, out, sandbox, &mut world) => ended,
-        () = interrupts.next() => Err(Fault::new(Exit::Interrupted, "interrupted; everything is taken down")),
+    let mut env = DemoEnv::new()?;
+    let result = tokio::select! {
+        result = run_scenario(args, out, sandbox, &mut env) => result,
+        () = interrupts.next() => Err(UserError::new(Exit::Interrupted, "interrupted; the demo has been cleaned up")),
     };
-    world.down().await;
-    ended
+    env.tear_down().await;
+    result
 }
 
-async fn play(args: &DemoArgs, out: &Output, sandbox: Sandbox, world: &mut World) -> Result<(), Fault> {
-    let mut show = Show::new(out);
+async fn run_scenario(
+    args: &DemoArgs,
+    out: &Output,
+    sandbox: Sandbox,
+    env: &mut DemoEnv,
+) -> Result<(), UserError> {
+    let mut show = ProgressPrinter::new(out);
     let nodes = args.nodes.unwrap_or(NODES);
-    show.say(&format!(
-        "{} and one client in network namespaces of this machine; {}.",
+    show.print_line(&format!(
+        "{} and one client in network namespaces on this machine; {}.",
         show::gateways(nodes),
-        sandbox.in_words()
+        sandbox.description()
     ))?;
-    // All share this machine: a node that waits 60 ms for a processor has lost its lease under `lan`, and then the drain is no
-    // planned move any more. How long a planned move takes does not depend on the profile.
+    // All processes share this machine. Under the `lan` profile, a node that waits 60 ms for a CPU loses its lease,
+    // which would turn the drain into a failover. The duration of a planned move does not depend on the profile.
     let timing = if args.drain { Timing::CI } else { Timing::LAN };
-    let (mut cast, up) = world.build(nodes, args.size, timing).await?;
-    for standing in cast.gateway.standings().await? {
-        show.say(&show::standing(&standing))?;
+    let (mut processes, up) = env.build(nodes, args.size, timing).await?;
+    for node_info in processes.gateway.node_infos().await? {
+        show.print_line(&show::node_line(&node_info))?;
     }
-    let owner = cast.gateway.owner().await?;
-    show.say(&format!(
+    let owner = processes.gateway.owner().await?;
+    show.print_line(&format!(
         "  client up at {}: IKE_SA_INIT and IKE_AUTH in {:.0} ms, inner address {}, tunnel owned by {owner}",
         net::SERVICE,
         up.took_ms,
         up.inner,
     ))?;
-    let evidence = download(args, nodes, &mut show, &mut cast, up).await?;
-    let summary = results::judge(&evidence);
+    let evidence = download(args, nodes, &mut show, &mut processes, up).await?;
+    let summary = results::evaluate(&evidence);
     let text = out.render(&summary, |summary| format!("\n{}", summary.text()), results::Summary::rows)?;
     show::print(out, &text)?;
     summary.outcome()?;
     if args.keep {
-        return keep(&show, &mut cast, sandbox).await;
+        return keep_running(&show, &mut processes, sandbox).await;
     }
-    show.say("\nNext:  pontoon demo --kill leader     pontoon demo --drain     pontoon demo --keep   (then: pontoon status)")?;
-    show.say("Real:  pontoon init  on the first machine, pontoon token create, pontoon join on the others")
+    show.print_line("\nNext:  pontoon demo --kill leader     pontoon demo --drain     pontoon demo --keep   (then: pontoon status)")?;
+    show.print_line(
+        "Real:  pontoon init  on the first machine, pontoon token create, pontoon join on the others",
+    )
 }
 
-/// The download with the failure in the middle.
+/// Runs the download and injects the failure partway through.
 async fn download(
     args: &DemoArgs,
     nodes: u8,
-    show: &mut Show,
-    cast: &mut Cast<'_>,
+    show: &mut ProgressPrinter,
+    processes: &mut Processes<'_>,
     up: Up,
-) -> Result<Evidence, Fault> {
+) -> Result<Observations, UserError> {
     let size = args.size;
     let mut planned = args.drain || args.kill != Kill::None;
     let mut failure = Failure::None;
     if !planned {
-        cast.server.tell(&ToServer::Release).await?;
+        processes.server.send(&ToServer::Release).await?;
     }
-    show.begin(size)?;
-    cast.client.tell(&ToClient::Download { octets: size }).await?;
+    show.start_download(size)?;
+    processes.client.send(&ToClient::Download { octets: size }).await?;
     let mut resumed = Vec::new();
     let done = loop {
-        match cast.client.hear().await? {
+        match processes.client.recv().await? {
             FromClient::Progress(arrived) => {
                 show.progress(arrived);
-                if planned && arrived >= share(size, KILL_AT) {
+                if planned && arrived >= percent_of(size, KILL_AT) {
                     planned = false;
-                    failure = break_something(args, nodes, show, cast.gateway).await?;
-                    cast.server.tell(&ToServer::Release).await?;
+                    failure = inject_failure(args, nodes, show, processes.gateway).await?;
+                    processes.server.send(&ToServer::Release).await?;
                 }
             }
             FromClient::Resumed(part) => {
-                show.happened(&format!(
-                    "{} goes on with the same keys: epoch {}, numbers from {}",
-                    cast.gateway.owner().await?,
+                show.print_event(&format!(
+                    "{} continues with the same keys: epoch {}, sequence numbers from {}",
+                    processes.gateway.owner().await?,
                     part.epoch,
                     grouped(part.first.into())
                 ))?;
                 resumed.push(part);
             }
             FromClient::Done(done) => break done,
-            FromClient::Failed(fault) => return Err(fault),
+            FromClient::Failed(error) => return Err(error),
             FromClient::Ready | FromClient::Up(_) => {}
         }
     };
     show.progress(done.octets);
-    show.happened(&format!("done, {:.0} Mbit/s", done.octets as f64 * 8.0 / 1e6 / done.seconds))?;
-    show.end();
-    let sent_sha256 = match cast.server.hear().await? {
+    show.print_event(&format!("done, {:.0} Mbit/s", done.octets as f64 * 8.0 / 1e6 / done.seconds))?;
+    show.finish_download();
+    let sent_sha256 = match processes.server.recv().await? {
         FromServer::Sent { sha256 } => sha256,
-        FromServer::Failed(fault) => return Err(fault),
-        FromServer::Ready | FromServer::Listening => return Err(out_of_turn("server")),
+        FromServer::Failed(error) => return Err(error),
+        FromServer::Ready | FromServer::Listening => return Err(unexpected_report("server")),
     };
-    cast.gateway.wait_ready().await?;
+    processes.gateway.wait_ready().await?;
     let handover = match failure.causes() {
         [] => None,
-        causes => cast.gateway.handover(&cast.gateway.owner().await?, causes).await?,
+        causes => processes.gateway.handover(&processes.gateway.owner().await?, causes).await?,
     };
-    let (sas, digests) = (cast.gateway.sas().await?, cast.gateway.digests().await?);
-    Ok(Evidence { nodes, size, sent_sha256, failure, up, done, resumed, handover, sas, digests })
+    let (sas, digests) = (processes.gateway.sas().await?, processes.gateway.digests().await?);
+    Ok(Observations { nodes, size, sent_sha256, failure, up, done, resumed, handover, sas, digests })
 }
 
-/// Kills or drains what the arguments name, and says so.
-async fn break_something(
+/// Kills or drains the node that the arguments select, and prints the action.
+async fn inject_failure(
     args: &DemoArgs,
     nodes: u8,
-    show: &mut Show,
+    show: &mut ProgressPrinter,
     gateway: &mut Gateway,
-) -> Result<Failure, Fault> {
+) -> Result<Failure, UserError> {
     let (owner, leader) = (gateway.owner().await?, gateway.leader().await?);
     if args.drain {
-        show.happened(&format!("drain of {owner}, the owner of this tunnel"))?;
+        show.print_event(&format!("drain of {owner}, the owner of this tunnel"))?;
         gateway.drain(&owner).await?;
         return Ok(Failure::Drained { node: owner });
     }
@@ -219,72 +227,79 @@ async fn break_something(
         Kill::Leader => (leader, "the leader; another node owns this tunnel"),
         Kill::Owner | Kill::None => (owner.clone(), "the owner of this tunnel"),
     };
-    show.happened(&format!("kill -9 of {node}, {role}"))?;
+    show.print_event(&format!("kill -9 of {node}, {role}"))?;
     gateway.kill(&node).await?;
     let owned = node == owner;
     if nodes > 1 {
         return Ok(Failure::Killed { node, owned });
     }
-    show.happened(&format!("{node} starts again on its data directory"))?;
+    show.print_event(&format!("{node} restarts from its data directory"))?;
     gateway.restart(&node).await?;
     Ok(Failure::Restarted { node })
 }
 
-/// Leaves all of it running until it is interrupted. A node that is killed by hand is started again.
-async fn keep(show: &Show, cast: &mut Cast<'_>, sandbox: Sandbox) -> Result<(), Fault> {
+/// Keeps the demo running until interrupted, and restarts any node that the user kills.
+async fn keep_running(
+    show: &ProgressPrinter,
+    processes: &mut Processes<'_>,
+    sandbox: Sandbox,
+) -> Result<(), UserError> {
     let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("pontoon"));
-    let entrance = sandbox.entrance(std::process::id());
-    show.say(&format!(
-        "\nKept until Ctrl-C. In another terminal:\n  {entrance} {program} --socket {run}/{first}.sock status\n  \
-         and likewise `sas --long`, `segments`, `events -f`, `members`, with any node's socket",
+    let entrance = sandbox.nsenter_prefix(std::process::id());
+    show.print_line(&format!(
+        "\nRunning until Ctrl-C. In another terminal:\n  {entrance} {program} --socket \
+         {run}/{first}.sock status\n  also try `sas --long`, `segments`, `events -f` and `members`, with \
+         any node's socket",
         program = program.display(),
         run = sandbox::RUN_DIR,
         first = gateway::name(0),
     ))?;
-    let pids: Vec<String> = cast.gateway.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
-    show.say(&format!("  kill -9 PID   kills a node, and it is started again: {}", pids.join(", ")))?;
+    let pids: Vec<String> =
+        processes.gateway.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
+    show.print_line(&format!("  kill -9 PID   kills a node, which is then restarted: {}", pids.join(", ")))?;
     loop {
         tokio::select! {
-            name = cast.gateway.ended() => {
+            name = processes.gateway.next_exit() => {
                 let name = name?;
-                cast.gateway.restart(&name).await?;
-                show.say(&format!("{name} has ended and starts again"))?;
+                processes.gateway.restart(&name).await?;
+                show.print_line(&format!("{name} exited and is restarting"))?;
             }
-            report = cast.client.hear_ever() => match report? {
-                FromClient::Resumed(part) => show.say(&format!(
-                    "another process goes on with the tunnel: {:.0} ms without a packet, epoch {}, numbers from {}",
+            report = processes.client.recv_without_timeout() => match report? {
+                FromClient::Resumed(part) => show.print_line(&format!(
+                    "another process resumed the tunnel: {:.0} ms without a packet, epoch {}, sequence \
+                     numbers from {}",
                     part.silence_ms, part.epoch, grouped(part.first.into())
                 ))?,
-                FromClient::Failed(fault) => return Err(fault),
+                FromClient::Failed(error) => return Err(error),
                 _ => {}
             },
         }
     }
 }
 
-fn share(size: u64, percent: u64) -> u64 {
+fn percent_of(size: u64, percent: u64) -> u64 {
     (u128::from(size) * u128::from(percent) / 100) as u64
 }
 
-fn out_of_turn(who: &str) -> Fault {
-    Fault::failed(format!("the {who} of the demo has said something out of turn"))
+fn unexpected_report(process: &str) -> UserError {
+    UserError::failed(format!("unexpected report from demo process {process}"))
 }
 
-/// Everything that must be taken down.
+/// The processes and files that must be cleaned up.
 #[derive(Debug)]
-struct World {
+struct DemoEnv {
     gateway: Option<Gateway>,
-    client: Option<Part>,
-    server: Option<Part>,
-    /// Last: the files of the parts go after them.
-    dir: Files,
+    client: Option<Subprocess>,
+    server: Option<Subprocess>,
+    /// Declared last, so that the files are removed after the processes are dropped.
+    dir: DemoDir,
 }
 
-/// The folder of the demonstration, gone with it however it ends.
+/// The demo's temporary directory, removed on drop.
 #[derive(Debug)]
-struct Files(PathBuf);
+struct DemoDir(PathBuf);
 
-impl Drop for Files {
+impl Drop for DemoDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             eprintln!("cannot remove {}: {error}", self.0.display());
@@ -292,97 +307,104 @@ impl Drop for Files {
     }
 }
 
-/// The parts, all of them there.
-struct Cast<'a> {
+/// The subprocesses, once all have started.
+struct Processes<'a> {
     gateway: &'a mut Gateway,
-    client: &'a mut Part,
-    server: &'a mut Part,
+    client: &'a mut Subprocess,
+    server: &'a mut Subprocess,
 }
 
-impl World {
-    fn new() -> Result<World, Fault> {
+impl DemoEnv {
+    fn new() -> Result<DemoEnv, UserError> {
         let dir = std::env::temp_dir().join(format!("pontoon-demo-{}", std::process::id()));
-        let made = fs::DirBuilder::new().mode(0o700).create(&dir);
-        made.map_err(|error| StartError::file(&dir, "make the directory", error).fault())?;
-        Ok(World { gateway: None, client: None, server: None, dir: Files(dir) })
+        let created = fs::DirBuilder::new().mode(0o700).create(&dir);
+        created.map_err(|error| StartError::file(&dir, "create the directory", error).user_error())?;
+        Ok(DemoEnv { gateway: None, client: None, server: None, dir: DemoDir(dir) })
     }
 
-    /// Machines and cables first, then the nodes, then the client, which connects.
-    async fn build(&mut self, nodes: u8, size: u64, timing: Timing) -> Result<(Cast<'_>, Up), Fault> {
+    /// Starts the subprocesses, connects their networks, forms the cluster and waits for the client to connect.
+    async fn build(
+        &mut self,
+        nodes: u8,
+        size: u64,
+        timing: Timing,
+    ) -> Result<(Processes<'_>, Up), UserError> {
         let dir: &Path = &self.dir.0;
-        let server = self.server.insert(Part::start(Role::Server, "server", dir)?);
-        let client = self.client.insert(Part::start(Role::Client, "client", dir)?);
-        let machines: Result<Vec<Part>, Fault> =
-            (0..nodes).map(|place| Part::start(Role::Machine, &gateway::name(place), dir)).collect();
+        let server = self.server.insert(Subprocess::start(Role::Server, "server", dir)?);
+        let client = self.client.insert(Subprocess::start(Role::Client, "client", dir)?);
+        let machines: Result<Vec<Subprocess>, UserError> =
+            (0..nodes).map(|index| Subprocess::start(Role::Machine, &gateway::name(index), dir)).collect();
         let mut machines = machines?;
-        match server.hear().await? {
+        match server.recv().await? {
             FromServer::Ready => {}
-            FromServer::Failed(fault) => return Err(fault),
-            _ => return Err(out_of_turn("server")),
+            FromServer::Failed(error) => return Err(error),
+            _ => return Err(unexpected_report("server")),
         }
-        match client.hear().await? {
+        match client.recv().await? {
             FromClient::Ready => {}
-            FromClient::Failed(fault) => return Err(fault),
-            _ => return Err(out_of_turn("client")),
+            FromClient::Failed(error) => return Err(error),
+            _ => return Err(unexpected_report("client")),
         }
         for machine in &mut machines {
-            match machine.hear().await? {
+            match machine.recv().await? {
                 FromMachine::Ready => {}
-                FromMachine::Failed(fault) => return Err(fault),
-                _ => return Err(out_of_turn(machine.name())),
+                FromMachine::Failed(error) => return Err(error),
+                _ => return Err(unexpected_report(machine.name())),
             }
         }
         let gateway = self.gateway.insert(Gateway::new(dir, machines, timing)?);
-        lay_cables(client, server, gateway).await?;
-        let (seed, hold) = (OsRng.u64(), share(size, HOLD_AT));
-        server.tell(&ToServer::Begin { octets: size, seed, hold }).await?;
-        match server.hear().await? {
+        create_links(client, server, gateway).await?;
+        let (seed, hold) = (OsRng.u64(), percent_of(size, HOLD_AT));
+        server.send(&ToServer::Begin { octets: size, seed, hold }).await?;
+        match server.recv().await? {
             FromServer::Listening => {}
-            FromServer::Failed(fault) => return Err(fault),
-            _ => return Err(out_of_turn("server")),
+            FromServer::Failed(error) => return Err(error),
+            _ => return Err(unexpected_report("server")),
         }
         gateway.form().await?;
-        client.tell(&ToClient::Begin { psk: gateway.psk().to_owned() }).await?;
-        match client.hear().await? {
-            FromClient::Up(up) => Ok((Cast { gateway, client, server }, up)),
-            FromClient::Failed(fault) => Err(fault),
-            _ => Err(out_of_turn("client")),
+        client.send(&ToClient::Begin { psk: gateway.psk().to_owned() }).await?;
+        match client.recv().await? {
+            FromClient::Up(up) => Ok((Processes { gateway, client, server }, up)),
+            FromClient::Failed(error) => Err(error),
+            _ => Err(unexpected_report("client")),
         }
     }
 
-    /// Ends all processes, in any state, and removes the files. The namespaces go with the processes.
-    async fn down(self) {
+    /// Stops all processes, in any state, and removes the files. The namespaces disappear with the processes.
+    async fn tear_down(self) {
         for part in [self.client, self.server].into_iter().flatten() {
-            part.end().await;
+            part.stop().await;
         }
         if let Some(gateway) = self.gateway {
-            gateway.end().await;
+            gateway.stop().await;
         }
     }
 }
 
-/// The bridges in this process's own namespace, and the cables to all machines.
-async fn lay_cables(client: &Part, server: &Part, gateway: &Gateway) -> Result<(), Fault> {
+/// Creates the bridges in this process's namespace, and veth pairs to all machines.
+async fn create_links(client: &Subprocess, server: &Subprocess, gateway: &Gateway) -> Result<(), UserError> {
     let net = Net::open()?;
     for bridge in net::BRIDGES {
-        net.bridge(bridge).await?;
+        net.add_bridge(bridge).await?;
     }
-    let mut cables = vec![(client, net::OUTSIDE_DEVICE), (server, net::INSIDE_DEVICE)];
-    cables.extend(gateway.machines().flat_map(|machine| net::BRIDGES.map(|bridge| (machine, bridge))));
-    for (part, bridge) in cables {
-        let pid = part.pid().ok_or_else(|| Fault::failed("a part of the demo has ended at once"))?;
-        net.cable(bridge, part.name(), pid).await?;
+    let mut links = vec![(client, net::OUTSIDE_DEVICE), (server, net::INSIDE_DEVICE)];
+    links.extend(gateway.machines().flat_map(|machine| net::BRIDGES.map(|bridge| (machine, bridge))));
+    for (part, bridge) in links {
+        let pid = part
+            .pid()
+            .ok_or_else(|| UserError::failed("a demo process exited immediately after starting"))?;
+        net.add_veth(bridge, part.name(), pid).await?;
     }
     Ok(())
 }
 
-/// The signals that end the demonstration.
+/// The signals that stop the demo.
 struct Interrupts([Signal; 3]);
 
 impl Interrupts {
-    fn new() -> Result<Interrupts, Fault> {
+    fn new() -> Result<Interrupts, UserError> {
         let listen =
-            |kind| signal(kind).map_err(|error| Fault::failed("cannot listen for signals").why(error));
+            |kind| signal(kind).map_err(|error| UserError::failed("cannot listen for signals").why(error));
         Ok(Interrupts([
             listen(SignalKind::interrupt())?,
             listen(SignalKind::terminate())?,
@@ -405,7 +427,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_shown_is_refused_by_name() {
+    fn unsuitable_node_counts_are_rejected() {
         for (nodes, drain, refused) in [
             (None, false, None),
             (Some(1), false, None),
@@ -414,11 +436,11 @@ mod tests {
             (Some(1), true, Some("one node")),
         ] {
             let args = DemoArgs { nodes, kill: Kill::Owner, drain, size: 1 << 20, keep: false };
-            match (refuse(&args), refused) {
+            match (validate_args(&args), refused) {
                 (Ok(()), None) => {}
-                (Err(fault), Some(name)) => {
-                    assert!(fault.what.contains(name), "{fault}");
-                    assert_eq!(fault.exit, Exit::Usage);
+                (Err(error), Some(name)) => {
+                    assert!(error.what.contains(name), "{error}");
+                    assert_eq!(error.exit, Exit::Usage);
                 }
                 (result, _) => panic!("{nodes:?} {drain}: {result:?}"),
             }
@@ -426,9 +448,9 @@ mod tests {
     }
 
     #[test]
-    fn the_failure_is_in_the_middle_whatever_the_size() {
+    fn failure_interrupts_download_of_any_size() {
         for size in [1, 2, 100, 8 << 20, u64::MAX] {
-            let (kill, hold) = (share(size, KILL_AT), share(size, HOLD_AT));
+            let (kill, hold) = (percent_of(size, KILL_AT), percent_of(size, HOLD_AT));
             assert!(kill <= hold && hold < size, "{size}");
         }
     }

@@ -1,9 +1,8 @@
-//! A part of the demonstration is this same program again, as a process of its own: a machine with its node, the
-//! client, the server.
+//! The demo's subprocesses. Each runs this same executable in one role: machine, node, client or server.
 //!
-//! It ends with the demonstration, however that ends: by PR_SET_PDEATHSIG, which the kernel sends when the thread that
-//! started it is gone. So parts are started on the main thread and nowhere else. Each is in a process group of its
-//! own, so that Ctrl-C reaches the demonstration alone, which then takes everything down in order.
+//! PR_SET_PDEATHSIG terminates a subprocess however the demo ends. The kernel sends that signal when the spawning
+//! thread exits, so subprocesses must be started on the main thread. Each has its own process group, so that Ctrl-C
+//! reaches only the demo, which then shuts them down in order.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, Write as _};
@@ -19,23 +18,23 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::error::{Fault, StartError};
+use crate::error::{StartError, UserError};
 
-/// Tells a process which part it is, and whose.
+/// Environment variables that give a subprocess its role and its parent's process ID.
 const PART: &str = "PONTOON_DEMO_PART";
 const PARENT: &str = "PONTOON_DEMO_PARENT";
 
-/// How long a part may stay silent when something is expected of it.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// Time to wait for an expected report or response.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a part has to end by itself.
-const END_WITHIN: Duration = Duration::from_secs(2);
+/// Time allowed for a subprocess to exit before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Holds a network namespace and the node in it.
     Machine,
-    /// The node: becomes the daemon.
+    /// Executes the daemon.
     Node,
     Client,
     Server,
@@ -45,25 +44,25 @@ const ROLES: [(Role, &str); 4] =
     [(Role::Machine, "machine"), (Role::Node, "node"), (Role::Client, "client"), (Role::Server, "server")];
 
 impl Role {
-    /// What this process is; `None`: the demonstration itself.
+    /// Returns this process's role, or `None` in the demo's main process.
     pub fn of_this_process() -> Option<Role> {
         let word = std::env::var(PART).ok()?;
         ROLES.iter().find(|(_, name)| *name == word).map(|(role, _)| *role)
     }
 
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         ROLES.iter().find(|(role, _)| *role == self).map_or("part", |(_, name)| name)
     }
 
-    /// This program again as that part, with what it complains of in `dir/NAME.log`.
-    pub fn command(self, name: &str, dir: &Path) -> Result<Command, Fault> {
-        let path = log_of(name, dir);
+    /// Builds a command that runs this executable in this role, with stderr appended to `dir/NAME.log`.
+    pub fn command(self, name: &str, dir: &Path) -> Result<Command, UserError> {
+        let path = log_path(name, dir);
         let log = File::options().create(true).append(true).open(&path);
-        let log = log.map_err(|error| StartError::file(path, "write", error).fault())?;
+        let log = log.map_err(|error| StartError::file(path, "write", error).user_error())?;
         let mut command = Command::new("/proc/self/exe");
         command
             .arg("demo")
-            .env(PART, self.word())
+            .env(PART, self.as_str())
             .env(PARENT, std::process::id().to_string())
             .process_group(0)
             .kill_on_drop(true)
@@ -72,34 +71,34 @@ impl Role {
     }
 }
 
-pub fn log_of(name: &str, dir: &Path) -> PathBuf {
+pub fn log_path(name: &str, dir: &Path) -> PathBuf {
     dir.join(format!("{name}.log"))
 }
 
-/// The end of what a part has complained of.
-pub fn complaints(name: &str, dir: &Path) -> String {
-    let octets = std::fs::read(log_of(name, dir)).unwrap_or_default();
-    let text = String::from_utf8_lossy(&octets);
+/// Returns the last lines of a subprocess's log.
+pub fn log_tail(name: &str, dir: &Path) -> String {
+    let bytes = std::fs::read(log_path(name, dir)).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(12)..].join("\n")
 }
 
-/// Makes this process end with the demonstration. To be called first by every part.
-pub fn end_with_parent() -> Result<(), Fault> {
-    let failed = |why: String| Fault::failed("a part of the demo cannot start").why(why);
+/// Makes this process exit when the demo does. Every subprocess must call this first.
+pub fn exit_with_parent() -> Result<(), UserError> {
+    let failed = |why: String| UserError::failed("a demo process cannot start").why(why);
     set_pdeathsig(Signal::SIGKILL).map_err(|error| failed(error.to_string()))?;
-    // It may have ended before we asked.
+    // The parent may have exited before the signal was requested.
     let parent = getppid().to_string();
     match std::env::var(PARENT) {
         Ok(expected) if expected == parent => Ok(()),
-        _ => Err(failed("the demo that it belongs to is gone".into())),
+        _ => Err(failed("its parent process has exited".into())),
     }
 }
 
-/// The part itself: tells the demonstration something. When that is gone there is nothing left to do.
-pub fn say<T: Serialize>(report: &T) {
+/// In a subprocess: sends a report to the demo, and exits if the demo is gone.
+pub fn send_report<T: Serialize>(report: &T) {
     if let Err(error) = write_line(report) {
-        eprintln!("the demo does not listen: {error}");
+        eprintln!("cannot report to the demo: {error}");
         std::process::exit(1);
     }
 }
@@ -112,9 +111,9 @@ fn write_line<T: Serialize>(report: &T) -> io::Result<()> {
     out.flush()
 }
 
-/// The part itself: waits for an order; `None` when the demonstration has ended.
-pub fn next_order<T: DeserializeOwned>() -> Result<Option<T>, Fault> {
-    let failed = |error: io::Error| Fault::failed("an order is not understood").why(error);
+/// In a subprocess: waits for the next command. Returns `None` when the demo has ended.
+pub fn next_command<T: DeserializeOwned>() -> Result<Option<T>, UserError> {
+    let failed = |error: io::Error| UserError::failed("cannot read a command from the demo").why(error);
     let mut line = String::new();
     match io::stdin().lock().read_line(&mut line).map_err(failed)? {
         0 => Ok(None),
@@ -122,30 +121,29 @@ pub fn next_order<T: DeserializeOwned>() -> Result<Option<T>, Fault> {
     }
 }
 
-/// A part as the demonstration sees it.
+/// The demo's handle to a subprocess.
 #[derive(Debug)]
-pub struct Part {
+pub struct Subprocess {
     name: String,
     dir: PathBuf,
     child: Child,
-    orders: ChildStdin,
+    commands: ChildStdin,
     reports: Lines<BufReader<ChildStdout>>,
 }
 
-impl Part {
-    pub fn start(role: Role, name: &str, dir: &Path) -> Result<Part, Fault> {
-        let failed =
-            |why: String| Fault::failed(format!("cannot start the part {name} of the demo")).why(why);
+impl Subprocess {
+    pub fn start(role: Role, name: &str, dir: &Path) -> Result<Subprocess, UserError> {
+        let failed = |why: String| UserError::failed(format!("cannot start demo process {name}")).why(why);
         let mut command = role.command(name, dir)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
         let ends = child.stdin.take().zip(child.stdout.take());
-        let (orders, reports) = ends.ok_or_else(|| failed("it has no pipes".into()))?;
-        Ok(Part {
+        let (commands, reports) = ends.ok_or_else(|| failed("it has no pipes".into()))?;
+        Ok(Subprocess {
             name: name.to_owned(),
             dir: dir.to_owned(),
             child,
-            orders,
+            commands,
             reports: BufReader::new(reports).lines(),
         })
     }
@@ -158,44 +156,45 @@ impl Part {
         self.child.id()
     }
 
-    pub async fn tell<T: Serialize>(&mut self, order: &T) -> Result<(), Fault> {
-        let line = serde_json::to_string(order).map_err(|error| self.lost(error.to_string()))?;
-        let written = self.orders.write_all(format!("{line}\n").as_bytes()).await;
-        written.map_err(|error| self.lost(error.to_string()))
+    pub async fn send<T: Serialize>(&mut self, command: &T) -> Result<(), UserError> {
+        let line = serde_json::to_string(command).map_err(|error| self.error_with_log(error.to_string()))?;
+        let written = self.commands.write_all(format!("{line}\n").as_bytes()).await;
+        written.map_err(|error| self.error_with_log(error.to_string()))
     }
 
-    /// Its next report, within `PATIENCE`.
-    pub async fn hear<T: DeserializeOwned>(&mut self) -> Result<T, Fault> {
-        match tokio::time::timeout(PATIENCE, self.hear_ever()).await {
+    /// Receives the next report, waiting up to `RESPONSE_TIMEOUT`.
+    pub async fn recv<T: DeserializeOwned>(&mut self) -> Result<T, UserError> {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, self.recv_without_timeout()).await {
             Ok(report) => report,
-            Err(_) => Err(self.lost(format!("it has said nothing for {} s", PATIENCE.as_secs()))),
+            Err(_) => Err(self.error_with_log(format!("no report for {} s", RESPONSE_TIMEOUT.as_secs()))),
         }
     }
 
-    /// Its next report, whenever that may come. Can be dropped and called again without losing one.
-    pub async fn hear_ever<T: DeserializeOwned>(&mut self) -> Result<T, Fault> {
+    /// Receives the next report, without a timeout. Cancel safe.
+    pub async fn recv_without_timeout<T: DeserializeOwned>(&mut self) -> Result<T, UserError> {
         match self.reports.next_line().await {
-            Ok(Some(line)) => serde_json::from_str(&line).map_err(|error| self.lost(error.to_string())),
-            Ok(None) => Err(self.lost("it has ended".into())),
-            Err(error) => Err(self.lost(error.to_string())),
+            Ok(Some(line)) => {
+                serde_json::from_str(&line).map_err(|error| self.error_with_log(error.to_string()))
+            }
+            Ok(None) => Err(self.error_with_log("the process exited".into())),
+            Err(error) => Err(self.error_with_log(error.to_string())),
         }
     }
 
-    /// Ends it, and waits until it is gone: without orders a part has nothing to live for, and takes down first what it
-    /// has started itself.
-    pub async fn end(self) {
-        let Part { mut child, orders, .. } = self;
-        drop(orders);
-        if tokio::time::timeout(END_WITHIN, child.wait()).await.is_err() {
-            // Fails only when it has ended by itself.
+    /// Stops the subprocess and waits for it to exit. Closing its stdin makes it stop its own children and exit.
+    pub async fn stop(self) {
+        let Subprocess { mut child, commands, .. } = self;
+        drop(commands);
+        if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+            // Fails only if the process has already exited.
             let _ = child.kill().await;
         }
     }
 
-    fn lost(&self, why: String) -> Fault {
-        let complaints = complaints(&self.name, &self.dir);
-        let why = if complaints.is_empty() { why } else { format!("{why}\n{complaints}") };
-        Fault::failed(format!("the part {} of the demo does not go on", self.name)).why(why)
+    fn error_with_log(&self, why: String) -> UserError {
+        let tail = log_tail(&self.name, &self.dir);
+        let why = if tail.is_empty() { why } else { format!("{why}\n{tail}") };
+        UserError::failed(format!("lost contact with demo process {}", self.name)).why(why)
     }
 }
 
@@ -204,19 +203,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_end_of_a_log_is_shown() {
+    fn log_tail_returns_last_lines() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(complaints("edge-1", dir.path()), "");
+        assert_eq!(log_tail("edge-1", dir.path()), "");
         let text: String = (0..100).map(|line| format!("line {line}\n")).collect();
-        std::fs::write(log_of("edge-1", dir.path()), text).unwrap();
-        let shown = complaints("edge-1", dir.path());
+        std::fs::write(log_path("edge-1", dir.path()), text).unwrap();
+        let shown = log_tail("edge-1", dir.path());
         assert_eq!((shown.lines().count(), shown.lines().next()), (12, Some("line 88")));
     }
 
     #[test]
     fn roles_have_different_names() {
         for (role, name) in ROLES {
-            assert_eq!(role.word(), name);
+            assert_eq!(role.as_str(), name);
         }
     }
 }

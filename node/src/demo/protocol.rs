@@ -1,16 +1,16 @@
-//! What the demonstration and its parts say to each other: one JSON object a line, orders on standard input of the
-//! part, reports on its standard output.
+//! The protocol between the demo and its subprocesses: one JSON object per line, with commands on the subprocess's
+//! stdin and reports on its stdout.
 //!
 //! ```text
-//!   part                                   demonstration
+//!   subprocess                             demo
 //!   ready  (has a network namespace)  -->
-//!                                     <--  begin  (its cable is there)
+//!                                     <--  begin  (its veth pair exists)
 //!   up, listening                     -->
 //!                                     <--  download / release
 //!   progress, resumed, done           -->
 //! ```
 //!
-//! A machine says ready, gets `begin`, `start` and `kill`, and tells what has become of its node.
+//! A machine reports `ready`, receives `begin`, `start` and `kill`, and reports when its node starts or exits.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -18,16 +18,16 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::WireReport;
-use crate::error::Fault;
+use crate::error::UserError;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ToMachine {
-    /// Its cables are there: addresses and settings, by its place among the nodes.
+    /// The links exist: configure addresses and sysctls for the node with index `place`.
     Begin { place: u8 },
     /// Start the node that `node.toml` describes.
     Start { node_toml: PathBuf },
-    /// SIGKILL to the node.
+    /// Kill the node with SIGKILL.
     Kill,
 }
 
@@ -39,11 +39,11 @@ pub enum FromMachine {
     Started {
         pid: u32,
     },
-    /// The node is gone, by an order or by itself.
+    /// The node exited, on command or otherwise.
     Ended {
         status: String,
     },
-    Failed(Fault),
+    Failed(UserError),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -64,27 +64,27 @@ pub enum FromClient {
     Ready,
     /// The tunnel carries traffic.
     Up(Up),
-    /// Octets of the file that are there.
+    /// Bytes of the file received so far.
     Progress(u64),
     Resumed(Resumed),
     Done(Done),
-    Failed(Fault),
+    Failed(UserError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Up {
-    /// From IKE_SA_INIT to the reply of IKE_AUTH.
+    /// Time from the IKE_SA_INIT request to the IKE_AUTH response.
     pub took_ms: f64,
     pub inner: Ipv4Addr,
-    /// Ours, then the gateway's.
+    /// The client's SPI, then the gateway's.
     pub ike_spis: (u64, u64),
     pub child_spis: (u32, u32),
 }
 
-/// Packets of a new epoch: another process goes on.
+/// The start of a new epoch: another process has resumed the tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Resumed {
-    /// Without any packet of the gateway before the first of the new epoch.
+    /// Time without a packet from the gateway before the first packet of the new epoch.
     pub silence_ms: f64,
     pub epoch: u32,
     /// The last sequence number of the old epoch, and the first of the new one.
@@ -97,13 +97,13 @@ pub struct Done {
     pub octets: u64,
     pub sha256: String,
     pub seconds: f64,
-    /// The longest time in which the file did not grow: that of TCP's own timers on top of the gap.
+    /// The longest stall of the download: the gap plus TCP's retransmission delay.
     pub stood_still_ms: f64,
-    /// Probes of the tunnel that were not answered.
+    /// Number of unanswered probes.
     pub probes_lost: u64,
-    /// What happened to the SA since it came up, in words; nothing is what it should be.
+    /// Descriptions of the changes to the SA since it came up. Should be empty.
     pub changes: Vec<String>,
-    /// The SAs now.
+    /// The SPIs at the end of the download.
     pub ike_spis: Vec<(u64, u64)>,
     pub child_spis: Vec<(u32, u32)>,
     pub wire: WireReport,
@@ -112,7 +112,7 @@ pub struct Done {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ToServer {
-    /// Serve the file, but nothing from `hold` on before `Release`.
+    /// Serve the file, but pause at offset `hold` until `Release`.
     Begin {
         octets: u64,
         seed: u64,
@@ -126,9 +126,9 @@ pub enum ToServer {
 pub enum FromServer {
     Ready,
     Listening,
-    /// All of the file was handed to TCP; the hash of what it was.
+    /// The whole file, with this hash, was written to the socket.
     Sent {
         sha256: String,
     },
-    Failed(Fault),
+    Failed(UserError),
 }

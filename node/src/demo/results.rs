@@ -1,7 +1,7 @@
-//! What the demonstration has shown: figures for people and scripts, and whether all of it is as promised.
+//! Evaluates the demo's observations and formats the summary.
 //!
-//! It has succeeded if the file is whole, the SA is the same one, and no number was seen twice. Nothing else is judged:
-//! the gap is what it is.
+//! The demo succeeds if the file is intact, the SA is unchanged, no sequence number or IV repeats, the nodes' states
+//! agree, and a drain loses no probe. The length of the gap is reported but not checked.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,19 +9,19 @@ use super::gateway::Handover;
 use super::protocol::{Done, Resumed, Up};
 use crate::api::IkeSa;
 use crate::config::units::grouped;
-use crate::error::Fault;
+use crate::error::UserError;
 use crate::output::Rows;
 
-/// What was done to the gateway in the middle of the download.
+/// The failure injected during the download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     None,
-    /// `owned`: the node owned the tunnel.
+    /// A node was killed; `owned` is true if it owned the tunnel.
     Killed {
         node: String,
         owned: bool,
     },
-    /// The only node: killed and started again.
+    /// The only node was killed and restarted.
     Restarted {
         node: String,
     },
@@ -38,12 +38,12 @@ impl Failure {
         }
     }
 
-    /// Whether another process must go on with the tunnel.
+    /// Returns whether another process must resume the tunnel.
     fn moves_the_tunnel(&self) -> bool {
         !matches!(self, Failure::None | Failure::Killed { owned: false, .. })
     }
 
-    /// What the new owner calls it in its handover event.
+    /// Returns the matching `cause` values of the new owner's handover event.
     pub fn causes(&self) -> &'static [&'static str] {
         match self {
             Failure::Killed { owned: true, .. } => &["failure"],
@@ -54,11 +54,11 @@ impl Failure {
     }
 }
 
-/// Everything that was seen.
+/// All observations of one run.
 #[derive(Debug)]
-pub struct Evidence {
+pub struct Observations {
     pub nodes: u8,
-    /// Octets that were asked for, and the hash of what the server sent.
+    /// The requested size in bytes; `sent_sha256` is the hash of what the server sent.
     pub size: u64,
     pub sent_sha256: String,
     pub failure: Failure,
@@ -66,9 +66,9 @@ pub struct Evidence {
     pub done: Done,
     pub resumed: Vec<Resumed>,
     pub handover: Option<Handover>,
-    /// The gateway's own view at the end.
+    /// The gateway's SAs at the end of the run.
     pub sas: Vec<IkeSa>,
-    /// Name, applied index and digest of the state of each node that lives.
+    /// Name, applied index and state digest of each running node.
     pub digests: Vec<(String, u64, String)>,
 }
 
@@ -82,12 +82,12 @@ pub struct Summary {
     pub seconds: f64,
     pub megabits_per_second: f64,
     pub sha256: String,
-    /// Time without a packet at the client; `None` when nothing happened to the tunnel's owner.
+    /// Time without a packet at the client; `None` if the tunnel's owner was not affected.
     pub gap: Option<Gap>,
-    /// The longest time without a packet, whatever happened.
+    /// The longest time without a packet, whatever the cause.
     pub longest_silence_ms: f64,
     pub download_stood_still_ms: f64,
-    /// One is sent every five milliseconds.
+    /// Unanswered probes; one is sent every 5 ms.
     pub probes_lost: u64,
     pub file_intact: bool,
     pub same_sa: bool,
@@ -96,13 +96,13 @@ pub struct Summary {
     pub esp_packets: u64,
     pub numbers_twice: u64,
     pub ivs_twice: u64,
-    /// What is not as promised, in words.
+    /// Descriptions of the failed checks.
     pub faults: Vec<String>,
 }
 
-/// `gap_ms` is the sum of the parts. The nodes' clocks tell the first three; the rest is what their account does not
-/// hold: the way of the packets, and that silence began at the last packet and not at the last sign of life. It may be
-/// below zero.
+/// The gap at the client, `gap_ms`, and the components that add up to it. The nodes measure the first three. `rest_ms`
+/// is the remainder: packet transit time, and the offset between the last packet and the last heartbeat. It may be
+/// negative.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Gap {
     pub gap_ms: f64,
@@ -112,40 +112,40 @@ pub struct Gap {
     pub rest_ms: f64,
 }
 
-pub fn judge(evidence: &Evidence) -> Summary {
-    let (done, failure) = (&evidence.done, &evidence.failure);
+pub fn evaluate(observed: &Observations) -> Summary {
+    let (done, failure) = (&observed.done, &observed.failure);
     let mut faults = Vec::new();
-    let file_intact = done.octets == evidence.size && done.sha256 == evidence.sent_sha256;
+    let file_intact = done.octets == observed.size && done.sha256 == observed.sent_sha256;
     if !file_intact {
         faults.push(format!(
-            "the file is damaged: {} of {} octets, sha256 {} sent, {} arrived",
-            done.octets, evidence.size, evidence.sent_sha256, done.sha256
+            "the file is damaged: {} of {} bytes, sha256 {} sent, {} received",
+            done.octets, observed.size, observed.sent_sha256, done.sha256
         ));
     }
     let before = faults.len();
-    same_sa(evidence, &mut faults);
+    check_same_sa(observed, &mut faults);
     let same_sa = faults.len() == before;
     for (what, twice) in [("sequence number", done.wire.numbers_twice), ("IV", done.wire.ivs_twice)] {
         if twice > 0 {
-            faults.push(format!("{twice} times the gateway has sent with a {what} that it had used before"));
+            faults.push(format!("{what} reuse by the gateway in {twice} packets"));
         }
     }
-    let gap = evidence.resumed.iter().max_by(|a, b| a.silence_ms.total_cmp(&b.silence_ms));
+    let gap = observed.resumed.iter().max_by(|a, b| a.silence_ms.total_cmp(&b.silence_ms));
     if failure.moves_the_tunnel() && gap.is_none() {
-        faults.push("no packet of the new owner has reached the client".into());
+        faults.push("no packet from the new owner reached the client".into());
     }
     if let Failure::Drained { .. } = failure
         && done.probes_lost > 0
     {
-        faults.push(format!("the drain has lost {} probes", done.probes_lost));
+        faults.push(format!("the drain lost {} probes", done.probes_lost));
     }
     let digests_agree =
-        evidence.digests.windows(2).all(|pair| (pair[0].1, &pair[0].2) == (pair[1].1, &pair[1].2));
+        observed.digests.windows(2).all(|pair| (pair[0].1, &pair[0].2) == (pair[1].1, &pair[1].2));
     if !digests_agree {
-        faults.push(format!("the states of the nodes differ: {:?}", evidence.digests));
+        faults.push(format!("the states of the nodes differ: {:?}", observed.digests));
     }
     Summary {
-        nodes: evidence.nodes,
+        nodes: observed.nodes,
         killed: failure.killed().map(str::to_owned),
         drained: match failure {
             Failure::Drained { node } => Some(node.clone()),
@@ -155,7 +155,7 @@ pub fn judge(evidence: &Evidence) -> Summary {
         seconds: done.seconds,
         megabits_per_second: done.octets as f64 * 8.0 / 1e6 / done.seconds.max(1e-9),
         sha256: done.sha256.clone(),
-        gap: gap.map(|resumed| Gap::of(resumed.silence_ms, evidence.handover)),
+        gap: gap.map(|resumed| Gap::of(resumed.silence_ms, observed.handover)),
         longest_silence_ms: done.wire.longest_silence_ms,
         download_stood_still_ms: done.stood_still_ms,
         probes_lost: done.probes_lost,
@@ -170,11 +170,11 @@ pub fn judge(evidence: &Evidence) -> Summary {
     }
 }
 
-/// Both sides must still have what IKE_AUTH made, and must not have said a word about it since.
-fn same_sa(evidence: &Evidence, faults: &mut Vec<String>) {
-    let Evidence { up, done, sas, .. } = evidence;
+/// Checks that both ends still have the SAs from IKE_AUTH and have exchanged no IKE message since.
+fn check_same_sa(observed: &Observations, faults: &mut Vec<String>) {
+    let Observations { up, done, sas, .. } = observed;
     if done.ike_spis != [up.ike_spis] || done.child_spis != [up.child_spis] {
-        faults.push("the client has other SAs than before".into());
+        faults.push("the client's SAs were replaced".into());
     }
     faults.extend(done.changes.iter().map(|change| format!("the SA has changed: {change}")));
     if done.wire.ike_messages > 0 {
@@ -186,7 +186,7 @@ fn same_sa(evidence: &Evidence, faults: &mut Vec<String>) {
         (sa.spi_i.0, sa.spi_r.0) == up.ike_spis && child
     });
     if !kept || sas.len() != 1 {
-        faults.push("the gateway has other SAs than before".into());
+        faults.push("the gateway's SAs were replaced".into());
     }
 }
 
@@ -199,12 +199,12 @@ impl Gap {
 }
 
 impl Summary {
-    /// The last lines of the story.
+    /// Formats the summary as text.
     pub fn text(&self) -> String {
         let mut text = String::new();
         if let Some(Gap { gap_ms, detect_ms, commit_ms, resume_ms, rest_ms }) = self.gap {
             let (name, parts) = match self.nodes {
-                // What is left is the kill, the start, and reading the log.
+                // The remainder covers the kill, process start-up and reading the Raft log.
                 1 => ("restart ", format!("start {:.0}", detect_ms + rest_ms)),
                 _ => ("handover", format!("detect {detect_ms:.0}")),
             };
@@ -221,7 +221,7 @@ impl Summary {
             text += &format!("  the tunnel   at most {:.0} ms without a packet\n", self.longest_silence_ms);
         }
         text += &format!(
-            "  meanwhile    {} of the probes, one every 5 ms, lost; the download stood still for {:.0} ms\n",
+            "  meanwhile    {} probes lost (one sent every 5 ms); the download stalled for {:.0} ms\n",
             self.probes_lost, self.download_stood_still_ms
         );
         if self.same_sa {
@@ -232,8 +232,8 @@ impl Summary {
             let digests =
                 if self.digests_agree && self.nodes > 1 { "; the nodes' states are equal" } else { "" };
             text += &format!(
-                "  checked      file intact; no sequence number and no IV twice in {packets} packets of the \
-                 gateway{digests}\n"
+                "  checked      file intact; no repeated sequence number or IV in {packets} gateway \
+                 packets{digests}\n"
             );
         }
         for fault in &self.faults {
@@ -268,11 +268,11 @@ impl Summary {
         ])
     }
 
-    /// The exit of the command.
-    pub fn outcome(&self) -> Result<(), Fault> {
+    /// Returns an error if any check failed.
+    pub fn outcome(&self) -> Result<(), UserError> {
         match self.faults.as_slice() {
             [] => Ok(()),
-            faults => Err(Fault::failed("the demo has not shown what it should").why(faults.join("\n"))),
+            faults => Err(UserError::failed("the demo's checks failed").why(faults.join("\n"))),
         }
     }
 }
@@ -283,8 +283,8 @@ mod tests {
     use super::*;
     use crate::api::Sas;
 
-    /// As it should be.
-    fn sound() -> Evidence {
+    /// Returns the observations of a successful run.
+    fn successful_run() -> Observations {
         let up = Up {
             took_ms: 9.0,
             inner: [10, 99, 0, 1].into(),
@@ -314,7 +314,7 @@ mod tests {
         }]}))
         .unwrap();
         let resumed = Resumed { silence_ms: 212.0, epoch: 2, last: 90, first: 10_001 };
-        Evidence {
+        Observations {
             nodes: 3,
             size: 100,
             sent_sha256: "ab".into(),
@@ -329,8 +329,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_as_promised_succeeds_and_the_parts_add_up() {
-        let summary = judge(&sound());
+    fn successful_run_passes_and_gap_components_add_up() {
+        let summary = evaluate(&successful_run());
         assert_eq!(summary.faults, Vec::<String>::new());
         assert!(summary.outcome().is_ok() && summary.same_sa && summary.file_intact);
         let gap = Gap { gap_ms: 212.0, detect_ms: 151.0, commit_ms: 4.0, resume_ms: 13.0, rest_ms: 44.0 };
@@ -338,19 +338,19 @@ mod tests {
         assert_eq!(
             summary.text(),
             "  handover     212 ms without a packet   = detect 151 + commit 4 + resume 13 + rest 44\n  \
-               meanwhile    40 of the probes, one every 5 ms, lost; the download stood still for 240 ms\n  \
+               meanwhile    40 probes lost (one sent every 5 ms); the download stalled for 240 ms\n  \
                the client   noticed nothing: same SA, same SPIs, no new IKE message\n  \
-               checked      file intact; no sequence number and no IV twice in 1,234 packets of the gateway; the \
+               checked      file intact; no repeated sequence number or IV in 1,234 gateway packets; the \
              nodes' states are equal\n"
         );
     }
 
     #[test]
-    fn one_node_that_starts_again_has_nobody_to_detect_it() {
-        let mut evidence = sound();
-        (evidence.nodes, evidence.failure) = (1, Failure::Restarted { node: "edge-1".into() });
-        evidence.handover = Some(Handover { segments: 256, detect_ms: 0.0, commit_ms: 4.0, resume_ms: 13.0 });
-        let text = judge(&evidence).text();
+    fn single_node_restart_has_no_detect_phase() {
+        let mut observed = successful_run();
+        (observed.nodes, observed.failure) = (1, Failure::Restarted { node: "edge-1".into() });
+        observed.handover = Some(Handover { segments: 256, detect_ms: 0.0, commit_ms: 4.0, resume_ms: 13.0 });
+        let text = evaluate(&observed).text();
         assert!(
             text.starts_with("  restart      212 ms without a packet   = start 195 + commit 4 + resume 13\n"),
             "{text}"
@@ -358,25 +358,25 @@ mod tests {
     }
 
     #[test]
-    fn each_broken_promise_is_a_fault() {
-        type Breaks = fn(&mut Evidence);
+    fn each_failed_check_is_reported() {
+        type Breaks = fn(&mut Observations);
         let cases: [(&str, Breaks); 11] = [
-            ("damaged", |evidence| evidence.done.sha256 = "cd".into()),
-            ("damaged", |evidence| evidence.done.octets = 99),
-            ("other SAs", |evidence| evidence.done.child_spis = vec![(1, 2)]),
-            ("other SAs", |evidence| evidence.sas[0].spi_r.0 += 1),
-            ("has changed", |evidence| evidence.done.changes.push("ChildUp".into())),
-            ("IKE messages", |evidence| evidence.done.wire.ike_messages = 2),
-            ("sequence number", |evidence| evidence.done.wire.numbers_twice = 1),
-            ("IV", |evidence| evidence.done.wire.ivs_twice = 1),
-            ("no packet", |evidence| evidence.resumed.clear()),
-            ("states", |evidence| evidence.digests[1].2 = "d2".into()),
-            ("lost 40", |evidence| evidence.failure = Failure::Drained { node: "edge-1".into() }),
+            ("damaged", |observed| observed.done.sha256 = "cd".into()),
+            ("damaged", |observed| observed.done.octets = 99),
+            ("were replaced", |observed| observed.done.child_spis = vec![(1, 2)]),
+            ("were replaced", |observed| observed.sas[0].spi_r.0 += 1),
+            ("has changed", |observed| observed.done.changes.push("ChildUp".into())),
+            ("IKE messages", |observed| observed.done.wire.ike_messages = 2),
+            ("sequence number", |observed| observed.done.wire.numbers_twice = 1),
+            ("IV", |observed| observed.done.wire.ivs_twice = 1),
+            ("no packet", |observed| observed.resumed.clear()),
+            ("states", |observed| observed.digests[1].2 = "d2".into()),
+            ("lost 40", |observed| observed.failure = Failure::Drained { node: "edge-1".into() }),
         ];
         for (words, breaks) in cases {
-            let mut evidence = sound();
-            breaks(&mut evidence);
-            let summary = judge(&evidence);
+            let mut observed = successful_run();
+            breaks(&mut observed);
+            let summary = evaluate(&observed);
             assert_eq!(summary.faults.len(), 1, "{words}: {:?}", summary.faults);
             assert!(summary.faults[0].contains(words), "{:?}", summary.faults);
             assert!(summary.text().contains("FAULT") && summary.outcome().is_err());
@@ -386,10 +386,10 @@ mod tests {
     #[test]
     fn without_a_failure_of_the_owner_there_is_no_gap() {
         for failure in [Failure::None, Failure::Killed { node: "edge-2".into(), owned: false }] {
-            let mut evidence = sound();
-            (evidence.failure, evidence.handover) = (failure, None);
-            evidence.resumed.clear();
-            let summary = judge(&evidence);
+            let mut observed = successful_run();
+            (observed.failure, observed.handover) = (failure, None);
+            observed.resumed.clear();
+            let summary = evaluate(&observed);
             assert_eq!((summary.gap, summary.outcome()), (None, Ok(())));
         }
     }

@@ -1,12 +1,12 @@
-//! The place where the demonstration happens: namespaces of this process alone, made without any other program.
+//! Creates the demo's private namespaces, without external programs.
 //!
 //! ```text
 //!   unshare(user, network, mount)  ->  uid_map, gid_map  ->  everything private  ->  an empty /run
 //! ```
 //!
-//! The own user namespace makes us its root, which is all that devices, addresses and TUN ask for. A real root does
-//! without it, since some systems forbid it. All of it is gone with the last process inside. namespaces(7),
-//! user_namespaces(7).
+//! In its own user namespace the process is root, which suffices for devices, addresses and TUN. Real root skips the
+//! user namespace, because some systems forbid it. The namespaces disappear with their last process. See namespaces(7)
+//! and user_namespaces(7).
 
 use std::path::Path;
 use std::{fs, io};
@@ -16,75 +16,75 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getegid, geteuid};
 
-use crate::error::{Fault, StartError};
+use crate::error::{StartError, UserError};
 
-/// Where the parts and `pontoon status` find each other: the path of CONTRACT, on a file system of our own.
+/// Directory of the control sockets: the default path, on a private file system.
 pub const RUN_DIR: &str = "/run/pontoon";
 
-/// How we got in, which decides how others get in.
+/// The kind of sandbox, which determines how other processes can enter it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sandbox {
-    /// In a user namespace of our own: no root needed.
-    OwnUser,
-    /// As the root that we were.
+    /// A private user namespace, which needs no root.
+    UserNamespace,
+    /// Real root, without a user namespace.
     Root,
 }
 
-/// Moves this process into namespaces of its own. To be called before it has a second thread.
-pub fn enter() -> Result<Sandbox, Fault> {
-    tun_may_be_opened()?;
+/// Moves this process into new namespaces. Must be called while it is single-threaded.
+pub fn enter() -> Result<Sandbox, UserError> {
+    check_tun_access()?;
     let (user, group) = (geteuid(), getegid());
-    let world = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS;
-    let sandbox = match user.is_root().then(|| unshare(world)) {
+    let namespaces = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS;
+    let sandbox = match user.is_root().then(|| unshare(namespaces)) {
         Some(Ok(())) => Sandbox::Root,
-        // A root without capabilities, as in many containers, is a user like others.
+        // Root without capabilities, as in many containers, is treated as an unprivileged user.
         Some(Err(_)) | None => {
-            unshare(world | CloneFlags::CLONE_NEWUSER).map_err(|error| forbidden(error.into()))?;
-            become_root(user.as_raw(), group.as_raw()).map_err(forbidden)?;
-            Sandbox::OwnUser
+            unshare(namespaces | CloneFlags::CLONE_NEWUSER).map_err(|error| namespace_error(error.into()))?;
+            become_root(user.as_raw(), group.as_raw()).map_err(namespace_error)?;
+            Sandbox::UserNamespace
         }
     };
-    empty_run().map_err(forbidden)?;
+    mount_private_run().map_err(namespace_error)?;
     Ok(sandbox)
 }
 
 impl Sandbox {
-    /// The start of a command line that runs something inside, with the namespaces of process `pid`.
-    pub fn entrance(self, pid: u32) -> String {
+    /// Returns the prefix that runs a command in the namespaces of process `pid`.
+    pub fn nsenter_prefix(self, pid: u32) -> String {
         match self {
-            Sandbox::OwnUser => format!("nsenter -t {pid} --user --net --mount --preserve-credentials"),
+            Sandbox::UserNamespace => format!("nsenter -t {pid} --user --net --mount --preserve-credentials"),
             Sandbox::Root => format!("nsenter -t {pid} --net --mount"),
         }
     }
 
-    pub fn in_words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
-            Sandbox::OwnUser => "nothing is kept, no root needed",
+            Sandbox::UserNamespace => "nothing is kept, no root needed",
             Sandbox::Root => "nothing is kept",
         }
     }
 }
 
-fn tun_may_be_opened() -> Result<(), Fault> {
+fn check_tun_access() -> Result<(), UserError> {
     match fs::File::options().read(true).write(true).open("/dev/net/tun") {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Err(Fault::failed("the demo needs /dev/net/tun, which you may not open")
+            Err(UserError::failed("the demo needs permission to open /dev/net/tun")
                 .why(error)
-                .attempt("sudo pontoon demo"))
+                .hint("sudo pontoon demo"))
         }
-        Err(error) => Err(StartError::tun("tun0", error).fault()),
+        Err(error) => Err(StartError::tun("tun0", error).user_error()),
     }
 }
 
-/// Maps our user and group to root of the new namespace. Without the `deny` an ordinary user may map no group.
+/// Maps the user and group to root in the new namespace. An unprivileged user must deny `setgroups` to map a group.
 fn become_root(user: u32, group: u32) -> io::Result<()> {
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {group} 1"))
 }
 
-fn empty_run() -> io::Result<()> {
+fn mount_private_run() -> io::Result<()> {
     let (none, root): (Option<&str>, &str) = (None, "/");
     mount(none, root, none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -92,20 +92,20 @@ fn empty_run() -> io::Result<()> {
     fs::create_dir(Path::new(RUN_DIR))
 }
 
-fn forbidden(error: io::Error) -> Fault {
+fn namespace_error(error: io::Error) -> UserError {
     let why = match error.raw_os_error().map(Errno::from_raw) {
-        Some(Errno::ENOSPC) => "user.max_user_namespaces allows no more of them".to_owned(),
+        Some(Errno::ENOSPC) => "the limit user.max_user_namespaces has been reached".to_owned(),
         Some(Errno::EPERM | Errno::EACCES) => {
-            "user namespaces are forbidden here, by a sysctl, a security module or a container's filter"
+            "user namespaces are forbidden by a sysctl, a security module or a container's seccomp filter"
                 .to_owned()
         }
         _ => error.to_string(),
     };
-    let fault = Fault::failed("the demo may not make namespaces on this machine").why(why);
+    let user_error = UserError::failed("the demo cannot create namespaces on this machine").why(why);
     if geteuid().is_root() {
-        return fault.attempt("in a container: start it with --cap-add SYS_ADMIN --device /dev/net/tun");
+        return user_error.hint("in a container: start it with --cap-add SYS_ADMIN --device /dev/net/tun");
     }
-    fault.attempt("sudo pontoon demo")
+    user_error.hint("sudo pontoon demo")
 }
 
 #[cfg(test)]
@@ -113,17 +113,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_why_and_names_the_way() {
+    fn namespace_error_has_cause_and_hint() {
         for (errno, why) in [(libc::EPERM, "forbidden"), (libc::ENOSPC, "max_user_namespaces")] {
-            let fault = forbidden(io::Error::from_raw_os_error(errno));
-            assert!(fault.why.as_deref().is_some_and(|text| text.contains(why)), "{fault}");
-            assert_eq!(fault.tries.len(), 1);
+            let user_error = namespace_error(io::Error::from_raw_os_error(errno));
+            assert!(user_error.why.as_deref().is_some_and(|text| text.contains(why)), "{user_error}");
+            assert_eq!(user_error.tries.len(), 1);
         }
     }
 
     #[test]
-    fn others_enter_by_the_namespaces_that_there_are() {
-        assert!(Sandbox::OwnUser.entrance(7).starts_with("nsenter -t 7 --user"));
-        assert!(!Sandbox::Root.entrance(7).contains("--user"));
+    fn nsenter_prefix_matches_sandbox_kind() {
+        assert!(Sandbox::UserNamespace.nsenter_prefix(7).starts_with("nsenter -t 7 --user"));
+        assert!(!Sandbox::Root.nsenter_prefix(7).contains("--user"));
     }
 }

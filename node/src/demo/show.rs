@@ -1,39 +1,39 @@
-//! How the demonstration tells its story: one line for each thing that happens, and on a terminal a bar that moves.
+//! Prints the demo's progress: one line per event and, on a terminal, a progress bar.
 //!
 //! ```text
 //!     0.4 s  ███████░░░░░░░░░░░░░   91 MiB  killing edge-1, the owner of this tunnel
 //! ```
 //!
-//! Lines go to standard output, the moving bar to standard error. For scripts (`-o json`, `-q`) there is no story.
+//! Lines go to stdout and the progress bar to stderr. Both are suppressed for scripts (`-o json`, `-q`).
 
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::gateway::Standing;
-use crate::error::{Exit, Fault};
+use super::gateway::NodeInfo;
+use crate::error::{Exit, UserError};
 use crate::output::{Format, Output};
 
 const BAR_LEN: u64 = 20;
 
-pub struct Show {
+pub struct ProgressPrinter {
     out: Output,
     silent: bool,
-    begun: Option<Instant>,
+    started: Option<Instant>,
     size: u64,
     arrived: u64,
     bar: Option<ProgressBar>,
 }
 
-impl Show {
-    pub fn new(out: &Output) -> Show {
+impl ProgressPrinter {
+    pub fn new(out: &Output) -> ProgressPrinter {
         let silent = out.quiet || out.format != Format::Table;
-        Show { out: *out, silent, begun: None, size: 0, arrived: 0, bar: None }
+        ProgressPrinter { out: *out, silent, started: None, size: 0, arrived: 0, bar: None }
     }
 
-    /// A line outside the download.
-    pub fn say(&self, text: &str) -> Result<(), Fault> {
+    /// Prints a plain line.
+    pub fn print_line(&self, text: &str) -> Result<(), UserError> {
         if self.silent {
             return Ok(());
         }
@@ -43,11 +43,11 @@ impl Show {
         }
     }
 
-    /// The clock of the download starts.
-    pub fn begin(&mut self, size: u64) -> Result<(), Fault> {
-        (self.begun, self.size, self.arrived) = (Some(Instant::now()), size, 0);
-        self.say("\n")?;
-        self.happened(&format!("download of {} through the tunnel", octets(size)))?;
+    /// Starts the download timer and the progress bar.
+    pub fn start_download(&mut self, size: u64) -> Result<(), UserError> {
+        (self.started, self.size, self.arrived) = (Some(Instant::now()), size, 0);
+        self.print_line("\n")?;
+        self.print_event(&format!("download of {} through the tunnel", format_size(size)))?;
         if !self.silent && self.out.colour && std::io::stderr().is_terminal() {
             let style =
                 ProgressStyle::with_template("{msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
@@ -63,33 +63,33 @@ impl Show {
         }
     }
 
-    /// A line of the download: when, how much is there, what happened.
-    pub fn happened(&self, text: &str) -> Result<(), Fault> {
-        self.say(&self.line(text))
+    /// Prints a line with the elapsed time, the download progress and an event.
+    pub fn print_event(&self, text: &str) -> Result<(), UserError> {
+        self.print_line(&self.line(text))
     }
 
-    /// The download is over: what follows are plain lines.
-    pub fn end(&mut self) {
+    /// Removes the progress bar.
+    pub fn finish_download(&mut self) {
         if let Some(bar) = self.bar.take() {
             bar.finish_and_clear();
         }
     }
 
     fn line(&self, text: &str) -> String {
-        let elapsed = self.begun.map_or(Duration::ZERO, |begun| begun.elapsed());
+        let elapsed = self.started.map_or(Duration::ZERO, |started| started.elapsed());
         line(elapsed, self.arrived, self.size, text)
     }
 }
 
-/// Prints a text. A reader that is gone ends the demonstration in order, with everything taken down (`Exit::Done`).
-pub fn print(out: &Output, text: &str) -> Result<(), Fault> {
+/// Prints `text`. A closed stdout yields `Exit::Done`, which shuts the demo down cleanly.
+pub fn print(out: &Output, text: &str) -> Result<(), UserError> {
     out.write(text).map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Fault::new(Exit::Done, "nobody reads on"),
-        _ => Fault::failed("cannot write to stdout").why(error),
+        io::ErrorKind::BrokenPipe => UserError::new(Exit::Done, "stdout was closed"),
+        _ => UserError::failed("cannot write to stdout").why(error),
     })
 }
 
-/// `Three gateways`.
+/// Formats a node count, such as `Three gateways`.
 pub fn gateways(count: u8) -> String {
     match count {
         1 => "One gateway".into(),
@@ -100,36 +100,36 @@ pub fn gateways(count: u8) -> String {
     }
 }
 
-/// A line of the cast.
-pub fn standing(standing: &Standing) -> String {
-    let Standing { name, addresses, leads, segments } = standing;
-    let role = if *leads { "leader" } else { "" };
+/// Formats one line of the node list.
+pub fn node_line(node: &NodeInfo) -> String {
+    let NodeInfo { name, addresses, is_leader, segments } = node;
+    let role = if *is_leader { "leader" } else { "" };
     format!("  {name}  {}  owns {segments} of 256 segments  {role}", addresses.outside).trim_end().to_owned()
 }
 
-impl std::fmt::Debug for Show {
+impl std::fmt::Debug for ProgressPrinter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Show({} of {})", self.arrived, self.size)
+        write!(f, "ProgressPrinter({} of {})", self.arrived, self.size)
     }
 }
 
 fn line(elapsed: Duration, arrived: u64, size: u64, text: &str) -> String {
     let full = (u128::from(arrived.min(size)) * u128::from(BAR_LEN) / u128::from(size.max(1))) as usize;
     let bar = "█".repeat(full) + &"░".repeat(BAR_LEN as usize - full);
-    let line = format!("{:5.1} s  {bar} {:>9}  {text}", elapsed.as_secs_f64(), octets(arrived));
+    let line = format!("{:5.1} s  {bar} {:>9}  {text}", elapsed.as_secs_f64(), format_size(arrived));
     line.trim_end().to_owned()
 }
 
-/// As people say it: `91 MiB`.
-pub fn octets(octets: u64) -> String {
+/// Formats a size with a binary unit, such as `91 MiB`.
+pub fn format_size(bytes: u64) -> String {
     for (unit, name) in [(1u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {
-        if octets >= unit {
-            let whole = octets as f64 / unit as f64;
-            let digits = usize::from(whole < 10.0 && !octets.is_multiple_of(unit));
+        if bytes >= unit {
+            let whole = bytes as f64 / unit as f64;
+            let digits = usize::from(whole < 10.0 && !bytes.is_multiple_of(unit));
             return format!("{whole:.digits$} {name}");
         }
     }
-    format!("{octets} B")
+    format!("{bytes} B")
 }
 
 #[cfg(test)]
@@ -149,9 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn amounts_as_people_say_them() {
+    fn sizes_and_numbers_are_human_readable() {
         for (number, text) in [(0, "0 B"), (1023, "1023 B"), (1 << 20, "1 MiB"), (1_600_000, "1.5 MiB")] {
-            assert_eq!(octets(number), text);
+            assert_eq!(format_size(number), text);
         }
         for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
             assert_eq!(grouped(number), text);

@@ -1,5 +1,5 @@
-//! The file and its way: deterministic octets, a small HTTP server, a small HTTP client (RFC 9112, as far as one GET
-//! needs it). Both ends take the hash of what passes through their hands.
+//! The demo's file transfer: deterministic content, and a minimal HTTP server and client (as much of RFC 9112 as one
+//! GET needs). Both ends hash the content.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -10,25 +10,25 @@ use std::time::{Duration, Instant};
 use crypto::rng::{Rng, SeededRng};
 use sha2::{Digest, Sha256};
 
-/// Octets made, sent and read in one go.
+/// Bytes generated, sent or read at a time.
 const CHUNK: usize = 64 * 1024;
-/// Most octets of the head of a request or reply.
+/// Maximum length of a request or response header section.
 const HEAD_LEN_MAX: usize = 8 * 1024;
-/// How long a connection may stand still: far longer than any failure that the demonstration shows.
+/// Longest tolerated stall of a connection: far longer than any failure in the demo.
 pub const STALL_MAX: Duration = Duration::from_secs(60);
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PATH: &str = "/file";
 
-/// What the server gives: the first `octets` of the stream that `seed` makes.
+/// The served file: the first `octets` bytes of the random stream for `seed`.
 #[derive(Clone, Copy, Debug)]
 pub struct Content {
     pub octets: u64,
     pub seed: u64,
-    /// From here on nothing is sent before the gate is open.
+    /// Offset at which sending pauses until the gate opens.
     pub hold: u64,
 }
 
-/// Holds the end of the file back until what is to be shown has happened.
+/// Holds back the end of the file until the failure has been injected.
 #[derive(Debug, Default)]
 pub struct Gate {
     open: Mutex<bool>,
@@ -41,7 +41,7 @@ impl Gate {
         self.opened.notify_all();
     }
 
-    fn pass(&self) -> io::Result<()> {
+    fn wait(&self) -> io::Result<()> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.opened.wait_timeout_while(open, STALL_MAX, |open| !*open);
         match waited {
@@ -51,7 +51,7 @@ impl Gate {
     }
 }
 
-/// Answers one request on the next connection. Gives the hash of the file, `None` when something else was asked for.
+/// Serves one request on the next connection. Returns the file's hash, or `None` for any other request.
 pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Result<Option<String>> {
     let (mut stream, _) = listener.accept()?;
     stream.set_read_timeout(Some(STALL_MAX))?;
@@ -67,7 +67,7 @@ pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Resul
     let mut chunk = vec![0; CHUNK];
     while sent < octets {
         if sent >= content.hold {
-            gate.pass()?;
+            gate.wait()?;
         }
         let until = if sent < content.hold { content.hold.min(octets) } else { octets };
         let len = chunk.len().min(usize::try_from(until - sent).unwrap_or(CHUNK));
@@ -80,26 +80,26 @@ pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Resul
     Ok(Some(hex::encode(&hash.finalize())))
 }
 
-/// What came of a download.
+/// The result of a download.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fetched {
     pub octets: u64,
     pub sha256: String,
     pub took: Duration,
-    /// The longest time in which nothing came.
-    pub stood_still: Duration,
+    /// The longest time without data.
+    pub longest_stall: Duration,
 }
 
-/// Gets the file; `arrived` counts its octets meanwhile.
+/// Downloads the file, publishing the byte count in `arrived`.
 pub fn fetch(server: SocketAddr, arrived: &AtomicU64) -> io::Result<Fetched> {
-    let begun = Instant::now();
-    let mut stream = TcpStream::connect_timeout(&server, CONNECT_WITHIN)?;
+    let started = Instant::now();
+    let mut stream = TcpStream::connect_timeout(&server, CONNECT_TIMEOUT)?;
     stream.set_read_timeout(Some(STALL_MAX))?;
     write!(stream, "GET {PATH} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", server.ip())?;
     let (head, mut rest) = read_head(&mut stream)?;
-    let announced = length(&head)?;
+    let announced = content_length(&head)?;
     let (mut hash, mut octets) = (Sha256::new(), 0u64);
-    let (mut last, mut stood_still) = (Instant::now(), Duration::ZERO);
+    let (mut last, mut longest_stall) = (Instant::now(), Duration::ZERO);
     let mut chunk = vec![0; CHUNK];
     loop {
         hash.update(&rest);
@@ -112,19 +112,19 @@ pub fn fetch(server: SocketAddr, arrived: &AtomicU64) -> io::Result<Fetched> {
         if len == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("{octets} of {announced} octets came"),
+                format!("received {octets} of {announced} bytes"),
             ));
         }
         let now = Instant::now();
-        stood_still = stood_still.max(now - last);
+        longest_stall = longest_stall.max(now - last);
         last = now;
         rest.clear();
         rest.extend_from_slice(&chunk[..len]);
     }
-    Ok(Fetched { octets, sha256: hex::encode(&hash.finalize()), took: begun.elapsed(), stood_still })
+    Ok(Fetched { octets, sha256: hex::encode(&hash.finalize()), took: started.elapsed(), longest_stall })
 }
 
-/// The head with its empty line, and what came behind it.
+/// Returns the header section, including its empty line, and any bytes read beyond it.
 fn read_head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
     let mut octets = Vec::new();
     let mut chunk = [0; 1024];
@@ -136,27 +136,27 @@ fn read_head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
         octets.extend_from_slice(&chunk[..len]);
         if let Some(end) = octets.windows(4).position(|window| window == b"\r\n\r\n") {
             let rest = octets.split_off(end + 4);
-            let head = String::from_utf8(octets).map_err(|_| wrong("the head is no text"))?;
+            let head = String::from_utf8(octets).map_err(|_| invalid_data("the HTTP header is not UTF-8"))?;
             return Ok((head, rest));
         }
         if octets.len() > HEAD_LEN_MAX {
-            return Err(wrong("the head is too long"));
+            return Err(invalid_data("the HTTP header is too long"));
         }
     }
 }
 
-fn length(head: &str) -> io::Result<u64> {
+fn content_length(head: &str) -> io::Result<u64> {
     let status = head.lines().next().unwrap_or_default();
     if !status.starts_with("HTTP/1.1 200 ") {
-        return Err(wrong(format!("the server answered: {status}")));
+        return Err(invalid_data(format!("the server answered: {status}")));
     }
     let field = head.lines().skip(1).filter_map(|line| line.split_once(':'));
     let mut lengths = field.filter(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     let length = lengths.next().and_then(|(_, value)| value.trim().parse().ok());
-    length.ok_or_else(|| wrong("no Content-Length"))
+    length.ok_or_else(|| invalid_data("no Content-Length"))
 }
 
-fn wrong(what: impl Into<String>) -> io::Error {
+fn invalid_data(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrives_is_what_was_sent() {
+    fn download_matches_served_content() {
         for octets in [1, CHUNK as u64, 300_001] {
             let (address, gate, server) = start(Content { octets, seed: 7, hold: octets / 2 });
             gate.open();
@@ -199,7 +199,7 @@ mod tests {
         let client = std::thread::spawn(move || fetch(address, &seen).unwrap());
         let deadline = Instant::now() + Duration::from_secs(10);
         while arrived.load(Ordering::Relaxed) < hold {
-            assert!(Instant::now() < deadline, "the beginning comes at once");
+            assert!(Instant::now() < deadline, "data before the hold offset did not arrive");
             std::thread::yield_now();
         }
         assert!(!client.is_finished());
@@ -210,14 +210,14 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_is_none_is_refused() {
+    fn invalid_response_header_is_rejected() {
         for head in [
             "HTTP/1.1 404 Not Found\r\n\r\n",
             "HTTP/1.1 200 OK\r\n\r\n",
             "HTTP/1.1 200 OK\r\nContent-Length: x\r\n",
         ] {
-            assert!(length(head).is_err(), "{head}");
+            assert!(content_length(head).is_err(), "{head}");
         }
-        assert_eq!(length("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n").unwrap(), 12);
+        assert_eq!(content_length("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n").unwrap(), 12);
     }
 }

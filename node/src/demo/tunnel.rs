@@ -1,11 +1,11 @@
-//! The client's packets: two UDP sockets, a TUN device, and `ipsec::client` between them. ESP travels in UDP.
+//! The client's packet I/O: `ipsec::client` between two UDP sockets and a TUN device. ESP is UDP-encapsulated.
 //!
 //! ```text
 //!   500, 4500 ─┬─ IKE ──> Client::handle ──> replies
 //!              └─ ESP ──> record ──> Client::open ──> TUN        TUN ──> Client::seal ──> 4500
 //! ```
 //!
-//! Every ESP packet is recorded before it is judged: a repeat would be dropped as a replay and never be seen else.
+//! ESP packets are recorded before they are opened, because the anti-replay check would hide a repeated number.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -21,10 +21,10 @@ use ipsec::policy::{EspProposal, Identity, IkeProposal, Network, Selector};
 use ipsec::spec::{NON_ESP_MARKER, PORT_IKE, PORT_NAT_T};
 use ipsec::wire::{Class, Port, classify};
 
-use super::ledger::Wire;
+use super::ledger::WireRecorder;
 use super::net::{CLIENT, NET, SERVICE};
 use super::protocol::Resumed;
-use crate::error::Fault;
+use crate::error::UserError;
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::{
     Coalescer, InnerBatch, Inside, Outside, Poller, RecvBatch, Route, SendBatch, TunDevice, UdpSocket, Waker,
@@ -33,7 +33,7 @@ use crate::io::{
 pub const CLIENT_ID: &str = "anna@example.org";
 pub const GATEWAY_ID: &str = "gw.example.org";
 
-/// Sources of the poller.
+/// Poller tokens.
 const IKE: u32 = 0;
 const NAT_T: u32 = 1;
 const DEVICE: u32 = 2;
@@ -49,28 +49,28 @@ pub struct Tunnel {
     coalescer: Coalescer,
     sending: SendBatch,
     sealed: Vec<u8>,
-    wire: Wire,
+    wire: WireRecorder,
 }
 
-/// What a turn has brought.
+/// An event returned by `Tunnel::poll`.
 #[derive(Debug)]
-pub enum Happened {
+pub enum TunnelEvent {
     Ike(Event),
     Resumed(Resumed),
 }
 
 impl Tunnel {
     /// Opens the sockets and sends the first request.
-    pub fn open(psk: &str) -> Result<Tunnel, Fault> {
+    pub fn open(psk: &str) -> Result<Tunnel, UserError> {
         let at = |port| SocketAddr::new(CLIENT.into(), port);
         let socket = |port| {
             UdpSocket::open(at(port))
-                .map_err(|error| Fault::failed(format!("the client: {error}")).why(error.help))
+                .map_err(|error| UserError::failed(format!("demo client: {error}")).why(error.help))
         };
         let (ike, nat_t) = (socket(PORT_IKE)?, socket(PORT_NAT_T)?);
-        let poller = Poller::new().map_err(broken)?;
+        let poller = Poller::new().map_err(io_error)?;
         for (socket, token) in [(&ike, IKE), (&nat_t, NAT_T)] {
-            socket.fd().map_or(Ok(()), |fd| poller.add(fd, token)).map_err(broken)?;
+            socket.fd().map_or(Ok(()), |fd| poller.add(fd, token)).map_err(io_error)?;
         }
         let (client, output) = Client::new(config(psk), SystemClock.now(), &mut OsRng);
         let mut tunnel = Tunnel {
@@ -84,15 +84,15 @@ impl Tunnel {
             coalescer: Coalescer::new(Default::default()),
             sending: SendBatch::new(),
             sealed: Vec::new(),
-            wire: Wire::default(),
+            wire: WireRecorder::default(),
         };
-        tunnel.absorb(output, &mut Vec::new())?;
+        tunnel.apply_output(output, &mut Vec::new())?;
         Ok(tunnel)
     }
 
-    /// Gives it the device of the inner side. From now on IKE messages count as events of the tunnel.
-    pub fn attach(&mut self, device: TunDevice) -> Result<(), Fault> {
-        device.fd().map_or(Ok(()), |fd| self.poller.add(fd, DEVICE)).map_err(broken)?;
+    /// Attaches the TUN device. IKE messages are counted from now on.
+    pub fn attach(&mut self, device: TunDevice) -> Result<(), UserError> {
+        device.fd().map_or(Ok(()), |fd| self.poller.add(fd, DEVICE)).map_err(io_error)?;
         self.coalescer = Coalescer::new(device.offload());
         self.device = Some(device);
         Ok(())
@@ -102,7 +102,7 @@ impl Tunnel {
         self.poller.waker()
     }
 
-    pub fn wire(&self) -> &Wire {
+    pub fn wire(&self) -> &WireRecorder {
         &self.wire
     }
 
@@ -110,33 +110,33 @@ impl Tunnel {
         &self.client
     }
 
-    /// Waits for a packet, a timer, the waker or `most_ms`, and does what there is to do.
-    pub fn turn(&mut self, most_ms: Option<u32>) -> Result<Vec<Happened>, Fault> {
+    /// Waits for a packet, a timer, the waker or `timeout_ms`, and processes whatever is ready.
+    pub fn poll(&mut self, timeout_ms: Option<u32>) -> Result<Vec<TunnelEvent>, UserError> {
         let now = SystemClock.now();
         let due = self.client.next_timeout().map(|at| u32::try_from(at.since(now)).unwrap_or(u32::MAX));
-        let ready = self.poller.wait(due.into_iter().chain(most_ms).min()).map_err(broken)?;
-        let mut happened = Vec::new();
+        let ready = self.poller.wait(due.into_iter().chain(timeout_ms).min()).map_err(io_error)?;
+        let mut events = Vec::new();
         for &token in ready.tokens() {
             match token {
-                DEVICE => self.outward()?,
-                socket => self.inward(socket, &mut happened)?,
+                DEVICE => self.process_outbound()?,
+                socket => self.process_inbound(socket, &mut events)?,
             }
         }
         let now = SystemClock.now();
         if self.client.next_timeout().is_some_and(|at| at <= now) {
             let output = self.client.timeout(now, &mut OsRng);
-            self.absorb(output, &mut happened)?;
+            self.apply_output(output, &mut events)?;
         }
-        Ok(happened)
+        Ok(events)
     }
 
-    fn inward(&mut self, token: u32, happened: &mut Vec<Happened>) -> Result<(), Fault> {
+    fn process_inbound(&mut self, token: u32, events: &mut Vec<TunnelEvent>) -> Result<(), UserError> {
         let (socket, port) = match token {
             IKE => (&mut self.ike, Port::Ike),
             _ => (&mut self.nat_t, Port::NatT),
         };
-        socket.receive(&mut self.received).map_err(broken)?;
-        let local = socket.local().map_err(broken)?;
+        socket.receive(&mut self.received).map_err(io_error)?;
+        let local = socket.local().map_err(io_error)?;
         let (arrived, now) = (Instant::now(), SystemClock.now());
         let mut messages = Vec::new();
         let (datagrams, arena) = self.received.parts();
@@ -144,11 +144,13 @@ impl Tunnel {
             let range = datagram.range();
             match classify(port, &arena[range.clone()]) {
                 Class::Esp { .. } => {
-                    happened.extend(self.wire.esp(&arena[range.clone()], arrived).map(Happened::Resumed));
+                    events.extend(
+                        self.wire.record_esp(&arena[range.clone()], arrived).map(TunnelEvent::Resumed),
+                    );
                     let packet = &mut arena[range.clone()];
                     let start = packet.as_ptr().addr();
                     let inner = self.client.open(packet, now);
-                    // Where the inner packet begins within its packet, and so within the arena.
+                    // The offset of the inner packet in the ESP packet gives its position in the arena.
                     if let Some((at, len)) = inner.map(|inner| (inner.as_ptr().addr() - start, inner.len()))
                         && len > 0
                     {
@@ -171,17 +173,17 @@ impl Tunnel {
         }
         for message in messages {
             self.count_ike();
-            // What the client does not take changes nothing, and a replay is counted all the same.
+            // A rejected message, such as a replay, changes no state but is still counted.
             if let Ok(output) = self.client.handle(&message, now, &mut OsRng) {
-                self.absorb(output, happened)?;
+                self.apply_output(output, events)?;
             }
         }
         Ok(())
     }
 
-    fn outward(&mut self) -> Result<(), Fault> {
+    fn process_outbound(&mut self) -> Result<(), UserError> {
         let Some(device) = &mut self.device else { return Ok(()) };
-        let packets = device.receive(&mut self.read).map_err(broken)?;
+        let packets = device.receive(&mut self.read).map_err(io_error)?;
         let route = Route { peer: self.client.path().1, tos: 0 };
         for index in 0..packets {
             let Ok(mut segments) = self.read.segments(index) else { continue };
@@ -199,8 +201,8 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Sends what the client wants sent, and keeps what it tells.
-    fn absorb(&mut self, output: Output, happened: &mut Vec<Happened>) -> Result<(), Fault> {
+    /// Sends the client's datagrams and collects its events.
+    fn apply_output(&mut self, output: Output, events: &mut Vec<TunnelEvent>) -> Result<(), UserError> {
         for Datagram { local, peer, octets } in output.datagrams {
             self.count_ike();
             let (socket, octets) = match local.port() {
@@ -208,16 +210,16 @@ impl Tunnel {
                 _ => (&mut self.ike, octets),
             };
             self.sending.push(Route { peer, tos: 0 }, &octets);
-            // One that the kernel does not take is sent again by the client's timer.
+            // If the kernel rejects the datagram, the client's timer retransmits it.
             socket.send(&mut self.sending);
         }
-        happened.extend(output.events.into_iter().map(Happened::Ike));
+        events.extend(output.events.into_iter().map(TunnelEvent::Ike));
         Ok(())
     }
 
     fn count_ike(&mut self) {
         if self.device.is_some() {
-            self.wire.ike();
+            self.wire.record_ike();
         }
     }
 }
@@ -228,7 +230,7 @@ impl std::fmt::Debug for Tunnel {
     }
 }
 
-/// A client of the demonstration, which has this secret.
+/// Returns the demo client's configuration with this pre-shared key.
 pub fn config(psk: &str) -> Config {
     let at = |ip: IpAddr, port| SocketAddr::new(ip, port);
     let protection = |cipher| Protection::new(cipher, None);
@@ -263,8 +265,8 @@ pub fn config(psk: &str) -> Config {
     }
 }
 
-fn broken(error: std::io::Error) -> Fault {
-    Fault::failed("the client has lost a socket or its device").why(error)
+fn io_error(error: std::io::Error) -> UserError {
+    UserError::failed("I/O error on the client's socket or TUN device").why(error)
 }
 
 #[cfg(test)]
@@ -272,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_client_offers_something_and_asks_for_one_address() {
+    fn client_config_has_proposals_and_requests_ipv4_address() {
         let config = config("secret");
         assert_eq!((config.ike.len(), config.esp.len()), (1, 1));
         assert!(config.encapsulate && config.ask_ip4 && !config.ask_ip6);

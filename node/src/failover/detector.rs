@@ -1,203 +1,206 @@
-//! Who is silent: found out from when each node was heard last, and from what the links say.
+//! The failure detector: derives each peer's state from its last datagram and from the state of its link.
 //!
 //! ```text
-//!            heard for suspect_ms no more           connection closed and refused, and nothing heard since
+//!            nothing received for suspect_ms        connection closed and refused, nothing received since
 //!   Alive ───────────────────────────────> Silent   Alive, Silent ─────────────────────────────────────> Gone
 //!     ^                                       │                                                           │
-//!     └────────────────────── heard ──────────┴───────────────────────────────────────────────────────────┘
+//!     └───────────────── datagram received ───┴───────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Whoever was late himself accuses nobody: after a pause of our own everybody has the whole suspect time again. A node
-//! that is heard again by the same process was suspected falsely, which is counted: the figure for choosing a profile.
+//! After a pause of the local process, every peer's timeout restarts, so that a delayed node suspects no peer. If the
+//! same incarnation of a suspected peer is heard again, a false suspicion is counted. That counter guides the choice of
+//! timing profile.
 //!
-//! A node that says that it is *deaf*, since it has no answers from a majority, counts as silent however loud it is: it has
-//! no lease, and its segments would be served by nobody (`cargo chaos one-way`).
+//! A peer that reports itself *isolated*, because a majority does not acknowledge it, counts as silent even though its
+//! datagrams arrive: it has no lease, so its segments would go unserved (`cargo chaos one-way`).
 //!
-//! Fed by the mesh thread and by the watch over the links; asked by whoever decides. No clock of its own.
+//! The mesh thread and the link watcher supply the input. The detector has no clock of its own.
 
 use std::collections::BTreeMap;
 
 use ipsec::types::{Incarnation, Millis};
 use raft::state::NodeId;
 
-use crate::failover::liveness::{Liveness, Signs, Verdict};
+use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 
 #[derive(Debug)]
 pub struct Detector {
     suspect_ms: u64,
-    /// How often it is looked, at the least.
-    every_ms: u64,
-    nodes: BTreeMap<NodeId, Heard>,
-    looked_at: Option<Millis>,
-    /// Nobody is found silent for what was before.
+    /// Maximum expected interval between calls of `poll`.
+    poll_interval_ms: u64,
+    nodes: BTreeMap<NodeId, PeerRecord>,
+    polled_at: Option<Millis>,
+    /// The end of the last local pause. Silence before it is not counted.
     awake_since: Millis,
     false_suspicions: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
-    /// When it was heard last, while it was not deaf.
-    at: Millis,
-    /// When any valid datagram of it came.
-    spoke: Millis,
-    verdict: Verdict,
+struct PeerRecord {
+    /// Time of the last datagram received while the peer was not isolated.
+    alive_at: Millis,
+    /// Time of the last valid datagram.
+    received_at: Millis,
+    state: PeerState,
     incarnation: Incarnation,
     applied: u64,
-    /// Of which process it was when it was found silent.
+    /// The incarnation that was declared silent or gone.
     suspected: Option<Incarnation>,
-    barred: bool,
-    deaf: bool,
-    /// When it has answered a probe last, and how often it has begun to again.
-    answered: Millis,
-    returns: u64,
+    fenced: bool,
+    isolated: bool,
+    /// Time of the peer's last acknowledgement. `reconnects` counts those that followed a gap.
+    acked_at: Millis,
+    reconnects: u64,
 }
 
-/// What a probe of a node says.
+/// The status that a peer reports in its heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct PeerReport {
     pub incarnation: Incarnation,
     pub applied: u64,
-    /// A promise keeps others from acknowledging it.
-    pub barred: bool,
-    /// It has no answers from a majority of the voters.
-    pub deaf: bool,
+    /// A fence grant keeps other nodes from acknowledging the peer.
+    pub fenced: bool,
+    /// The peer is not acknowledged by a majority of the voters.
+    pub isolated: bool,
 }
 
 impl Detector {
-    pub fn new(suspect_ms: u64, every_ms: u64) -> Detector {
+    pub fn new(suspect_ms: u64, poll_interval_ms: u64) -> Detector {
         Detector {
             suspect_ms,
-            every_ms,
+            poll_interval_ms,
             nodes: BTreeMap::new(),
-            looked_at: None,
+            polled_at: None,
             awake_since: Millis(0),
             false_suspicions: 0,
         }
     }
 
-    /// Who there is. A newcomer has the suspect time to be heard.
-    pub fn watch(&mut self, nodes: &[NodeId], now: Millis) {
+    /// Sets the monitored peers. A new peer has `suspect_ms` to send its first datagram.
+    pub fn set_peers(&mut self, nodes: &[NodeId], now: Millis) {
         self.nodes.retain(|node, _| nodes.contains(node));
         for &node in nodes {
-            self.nodes.entry(node).or_insert(Heard {
-                at: now,
-                spoke: now,
-                verdict: Verdict::Alive,
+            self.nodes.entry(node).or_insert(PeerRecord {
+                alive_at: now,
+                received_at: now,
+                state: PeerState::Alive,
                 incarnation: Incarnation(0),
                 applied: 0,
                 suspected: None,
-                barred: false,
-                deaf: false,
-                answered: now,
-                returns: 0,
+                fenced: false,
+                isolated: false,
+                acked_at: now,
+                reconnects: 0,
             });
         }
     }
 
-    /// A valid datagram of `node`. True when it was taken for dead.
-    pub fn heard(&mut self, node: NodeId, now: Millis) -> bool {
-        let Some(heard) = self.nodes.get_mut(&node) else { return false };
-        heard.spoke = now;
-        if heard.deaf {
+    /// Records a valid datagram from `node`. Returns true if this makes it `Alive` again.
+    pub fn on_datagram(&mut self, node: NodeId, now: Millis) -> bool {
+        let Some(peer) = self.nodes.get_mut(&node) else { return false };
+        peer.received_at = now;
+        if peer.isolated {
             return false;
         }
-        heard.at = now;
-        std::mem::replace(&mut heard.verdict, Verdict::Alive) != Verdict::Alive
+        peer.alive_at = now;
+        std::mem::replace(&mut peer.state, PeerState::Alive) != PeerState::Alive
     }
 
-    /// What a probe of `node` said. Counts a suspicion that was false. True when `barred` is news.
-    pub fn told(&mut self, node: NodeId, told: Told) -> bool {
-        let Told { incarnation, applied, barred, deaf } = told;
-        let Some(heard) = self.nodes.get_mut(&node) else { return false };
-        heard.deaf = deaf;
-        if heard.suspected.take() == Some(incarnation) {
+    /// Records a heartbeat's status, counting any false suspicion. Returns true if the peer has just become fenced.
+    pub fn on_heartbeat(&mut self, node: NodeId, report: PeerReport) -> bool {
+        let PeerReport { incarnation, applied, fenced, isolated } = report;
+        let Some(peer) = self.nodes.get_mut(&node) else { return false };
+        peer.isolated = isolated;
+        if peer.suspected.take() == Some(incarnation) {
             self.false_suspicions += 1;
         }
-        (heard.incarnation, heard.applied) = (incarnation, applied);
-        !std::mem::replace(&mut heard.barred, barred) && barred
+        (peer.incarnation, peer.applied) = (incarnation, applied);
+        !std::mem::replace(&mut peer.fenced, fenced) && fenced
     }
 
-    /// It has answered a probe, so it hears us. True when it had not for the suspect time: it has missed what was sent to it.
-    pub fn answered(&mut self, node: NodeId, now: Millis) -> bool {
-        let Some(heard) = self.nodes.get_mut(&node) else { return false };
-        let again = now.since(std::mem::replace(&mut heard.answered, now)) >= self.suspect_ms;
-        heard.returns += u64::from(again);
-        again
+    /// Records an acknowledgement, which proves that `node` receives this node's datagrams. Returns true if the
+    /// previous one is at least `suspect_ms` old, so that the peer has missed datagrams.
+    pub fn on_ack(&mut self, node: NodeId, now: Millis) -> bool {
+        let Some(peer) = self.nodes.get_mut(&node) else { return false };
+        let reconnected = now.since(std::mem::replace(&mut peer.acked_at, now)) >= self.suspect_ms;
+        peer.reconnects += u64::from(reconnected);
+        reconnected
     }
 
-    /// How often `node` has begun to hear us again.
-    pub fn returns(&self, node: NodeId) -> u64 {
-        self.nodes.get(&node).map_or(0, |heard| heard.returns)
+    /// Returns how often `node` has resumed acknowledging after a gap.
+    pub fn reconnects(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(0, |peer| peer.reconnects)
     }
 
-    /// Its connections are closed and new ones refused, since `since`. True when that is news.
-    pub fn refused(&mut self, node: NodeId, since: Millis) -> bool {
-        let Some(heard) = self.nodes.get_mut(&node) else { return false };
-        if heard.verdict == Verdict::Gone || heard.spoke > since {
+    /// Records that connections to `node` have been closed and refused since `since`. Returns true if its state
+    /// changed.
+    pub fn on_refused(&mut self, node: NodeId, since: Millis) -> bool {
+        let Some(peer) = self.nodes.get_mut(&node) else { return false };
+        if peer.state == PeerState::Gone || peer.received_at > since {
             return false;
         }
-        heard.verdict = Verdict::Gone;
-        heard.suspected = Some(heard.incarnation);
+        peer.state = PeerState::Gone;
+        peer.suspected = Some(peer.incarnation);
         true
     }
 
-    /// To be called at least every `every_ms`, after all that has come in was told. True when somebody is silent now who
-    /// was not.
-    pub fn look(&mut self, now: Millis) -> bool {
-        let late = self.looked_at.is_some_and(|last| now.since(last) > 2 * self.every_ms);
-        self.looked_at = Some(now);
+    /// Marks timed-out peers as silent, and returns true if there are any. Call at least every `poll_interval_ms`,
+    /// after recording all received datagrams.
+    pub fn poll(&mut self, now: Millis) -> bool {
+        let late = self.polled_at.is_some_and(|last| now.since(last) > 2 * self.poll_interval_ms);
+        self.polled_at = Some(now);
         if late {
             self.awake_since = now;
         }
-        let mut news = false;
-        for heard in self.nodes.values_mut().filter(|heard| heard.verdict == Verdict::Alive) {
-            if now.since(heard.at.max(self.awake_since)) >= self.suspect_ms {
-                heard.verdict = Verdict::Silent;
-                // Of one that is deaf it is true whether it is heard or not.
-                heard.suspected = (!heard.deaf).then_some(heard.incarnation);
-                news = true;
+        let mut changed = false;
+        for peer in self.nodes.values_mut().filter(|peer| peer.state == PeerState::Alive) {
+            if now.since(peer.alive_at.max(self.awake_since)) >= self.suspect_ms {
+                peer.state = PeerState::Silent;
+                // Suspecting an isolated peer is correct even if its datagrams arrive.
+                peer.suspected = (!peer.isolated).then_some(peer.incarnation);
+                changed = true;
             }
         }
-        news
+        changed
     }
 
-    /// When somebody will be silent, unless he is heard.
-    pub fn next(&self) -> Option<Millis> {
-        let alive = self.nodes.values().filter(|heard| heard.verdict == Verdict::Alive);
-        alive.map(|heard| heard.at.max(self.awake_since).after(self.suspect_ms)).min()
+    /// Returns the earliest time at which a peer can become silent.
+    pub fn next_deadline(&self) -> Option<Millis> {
+        let alive = self.nodes.values().filter(|peer| peer.state == PeerState::Alive);
+        alive.map(|peer| peer.alive_at.max(self.awake_since).after(self.suspect_ms)).min()
     }
 
-    /// The others; this node itself is the caller's to add.
+    /// Returns the state of all peers. The caller adds this node.
     pub fn liveness(&self) -> Liveness {
-        let signs = |heard: &Heard| Signs {
-            verdict: heard.verdict,
-            incarnation: heard.incarnation,
-            applied: heard.applied,
+        let status = |peer: &PeerRecord| MemberStatus {
+            state: peer.state,
+            incarnation: peer.incarnation,
+            applied: peer.applied,
         };
-        Liveness { nodes: self.nodes.iter().map(|(&node, heard)| (node, signs(heard))).collect() }
+        Liveness { nodes: self.nodes.iter().map(|(&node, peer)| (node, status(peer))).collect() }
     }
 
-    pub fn verdict(&self, node: NodeId) -> Option<Verdict> {
-        self.nodes.get(&node).map(|heard| heard.verdict)
+    pub fn state(&self, node: NodeId) -> Option<PeerState> {
+        self.nodes.get(&node).map(|peer| peer.state)
     }
 
-    /// The same of one process of `node`. That its connections were refused says nothing of one that was not heard here since:
-    /// it may have begun after that, and its datagrams may not get through.
-    pub fn verdict_on(&self, node: NodeId, incarnation: Incarnation) -> Option<Verdict> {
-        let heard = self.nodes.get(&node)?;
-        let is_another = heard.verdict == Verdict::Gone && heard.incarnation != incarnation;
-        Some(if is_another { Verdict::Silent } else { heard.verdict })
+    /// Returns the state of one incarnation of `node`. Refused connections prove nothing about an incarnation that has
+    /// not been heard since: it may have started later, and its datagrams may be lost.
+    pub fn incarnation_state(&self, node: NodeId, incarnation: Incarnation) -> Option<PeerState> {
+        let peer = self.nodes.get(&node)?;
+        let is_another = peer.state == PeerState::Gone && peer.incarnation != incarnation;
+        Some(if is_another { PeerState::Silent } else { peer.state })
     }
 
-    /// Who is heard, and says that a promise keeps others from acknowledging it.
-    pub fn barred(&self) -> Vec<NodeId> {
-        let barred = |heard: &Heard| heard.barred && heard.verdict == Verdict::Alive;
-        self.nodes.iter().filter(|(_, heard)| barred(heard)).map(|(&node, _)| node).collect()
+    /// Returns the live peers that report being fenced.
+    pub fn fenced_peers(&self) -> Vec<NodeId> {
+        let fenced = |peer: &PeerRecord| peer.fenced && peer.state == PeerState::Alive;
+        self.nodes.iter().filter(|(_, peer)| fenced(peer)).map(|(&node, _)| node).collect()
     }
 
-    /// When `node` was heard last.
-    pub fn heard_at(&self, node: NodeId) -> Option<Millis> {
-        self.nodes.get(&node).map(|heard| heard.at)
+    /// Returns the time when `node` was last heard while not isolated.
+    pub fn last_heard(&self, node: NodeId) -> Option<Millis> {
+        self.nodes.get(&node).map(|peer| peer.alive_at)
     }
 
     pub fn false_suspicions(&self) -> u64 {
@@ -213,142 +216,148 @@ mod tests {
     const B: NodeId = NodeId(2);
     const RUN: Incarnation = Incarnation(7);
 
-    fn says(incarnation: Incarnation) -> Told {
-        Told { incarnation, applied: 9, barred: false, deaf: false }
+    fn report_of(incarnation: Incarnation) -> PeerReport {
+        PeerReport { incarnation, applied: 9, fenced: false, isolated: false }
     }
 
     fn detector() -> Detector {
         let mut detector = Detector::new(50, 15);
-        detector.watch(&[A, B], Millis(100));
+        detector.set_peers(&[A, B], Millis(100));
         for node in [A, B] {
-            detector.told(node, says(RUN));
+            detector.on_heartbeat(node, report_of(RUN));
         }
         detector
     }
 
-    /// Looks every 10 ms from `from` to `to`, while `heard` are heard each time; who is dead then.
-    fn pass(detector: &mut Detector, from: u64, to: u64, heard: &[NodeId]) -> Vec<NodeId> {
+    /// Polls every 10 ms from `from` to `to`, with a datagram from each listed node every time. Returns the silent
+    /// peers.
+    fn advance(detector: &mut Detector, from: u64, to: u64, peer: &[NodeId]) -> Vec<NodeId> {
         for now in (from..=to).step_by(10).map(Millis) {
-            for &node in heard {
-                detector.heard(node, now);
+            for &node in peer {
+                detector.on_datagram(node, now);
             }
-            detector.look(now);
+            detector.poll(now);
         }
         let liveness = detector.liveness();
         liveness.nodes.keys().copied().filter(|&node| liveness.is_silent(node)).collect()
     }
 
     #[test]
-    fn silence_for_the_suspect_time_and_not_a_moment_less() {
+    fn peer_becomes_silent_exactly_at_timeout() {
         let mut detector = detector();
-        assert_eq!(pass(&mut detector, 100, 140, &[A]), []);
-        assert_eq!(detector.next(), Some(Millis(150)), "when B is due");
-        assert!(!detector.look(Millis(149)) && detector.look(Millis(150)), "news once");
-        assert!(!detector.look(Millis(151)));
-        assert_eq!(detector.liveness().verdict(B), Some(Verdict::Silent));
-        assert_eq!(pass(&mut detector, 160, 400, &[A]), [B]);
+        assert_eq!(advance(&mut detector, 100, 140, &[A]), []);
+        assert_eq!(detector.next_deadline(), Some(Millis(150)), "B's deadline");
+        assert!(!detector.poll(Millis(149)) && detector.poll(Millis(150)), "the change is reported once");
+        assert!(!detector.poll(Millis(151)));
+        assert_eq!(detector.liveness().state(B), Some(PeerState::Silent));
+        assert_eq!(advance(&mut detector, 160, 400, &[A]), [B]);
     }
 
     #[test]
-    fn who_was_late_himself_accuses_nobody() {
+    fn local_pause_restarts_all_timeouts() {
         let mut detector = detector();
-        pass(&mut detector, 100, 110, &[A, B]);
-        // We were stopped for 5 s. What the others sent meanwhile is lost.
-        assert!(!detector.look(Millis(5_110)));
-        assert_eq!(detector.next(), Some(Millis(5_160)), "all have the whole time again");
-        assert_eq!(pass(&mut detector, 5_120, 5_300, &[A]), [B]);
+        advance(&mut detector, 100, 110, &[A, B]);
+        // The process was paused for 5 s, and the datagrams sent meanwhile are lost.
+        assert!(!detector.poll(Millis(5_110)));
+        assert_eq!(detector.next_deadline(), Some(Millis(5_160)), "every peer's timeout restarts");
+        assert_eq!(advance(&mut detector, 5_120, 5_300, &[A]), [B]);
     }
 
     #[test]
-    fn a_refused_connection_is_stronger_than_silence_and_weaker_than_a_datagram() {
+    fn refused_connection_overrides_silence_but_not_later_datagram() {
         let mut detector = detector();
-        detector.heard(A, Millis(120));
-        assert!(!detector.refused(A, Millis(119)), "it was heard after that");
-        assert!(detector.refused(A, Millis(121)) && !detector.refused(A, Millis(121)));
-        assert_eq!(detector.liveness().verdict(A), Some(Verdict::Gone));
-        assert!(detector.heard(A, Millis(125)));
-        assert_eq!(detector.liveness().verdict(A), Some(Verdict::Alive));
-        pass(&mut detector, 130, 200, &[]);
-        assert_eq!(detector.liveness().verdict(B), Some(Verdict::Silent));
-        assert!(detector.refused(B, Millis(201)), "silent, and now gone");
+        detector.on_datagram(A, Millis(120));
+        assert!(!detector.on_refused(A, Millis(119)), "a datagram arrived after the refusal");
+        assert!(detector.on_refused(A, Millis(121)) && !detector.on_refused(A, Millis(121)));
+        assert_eq!(detector.liveness().state(A), Some(PeerState::Gone));
+        assert!(detector.on_datagram(A, Millis(125)));
+        assert_eq!(detector.liveness().state(A), Some(PeerState::Alive));
+        advance(&mut detector, 130, 200, &[]);
+        assert_eq!(detector.liveness().state(B), Some(PeerState::Silent));
+        assert!(detector.on_refused(B, Millis(201)), "silent, and now gone");
     }
 
-    /// Else its segments would be given away without waiting for its lease.
+    /// Otherwise its segments would be reassigned without waiting for its lease to expire.
     #[test]
-    fn who_has_started_anew_is_not_gone_since_the_process_before_was() {
+    fn new_incarnation_does_not_inherit_gone_state() {
         let mut detector = detector();
-        assert!(detector.refused(A, Millis(121)));
-        assert_eq!(detector.verdict_on(A, RUN), Some(Verdict::Gone));
+        assert!(detector.on_refused(A, Millis(121)));
+        assert_eq!(detector.incarnation_state(A, RUN), Some(PeerState::Gone));
         let next = Incarnation(8);
-        assert_eq!(detector.verdict_on(A, next), Some(Verdict::Silent), "nothing was heard of it");
-        detector.heard(A, Millis(130));
-        detector.told(A, says(next));
-        assert_eq!(detector.verdict_on(A, next), Some(Verdict::Alive));
-        assert!(detector.refused(A, Millis(140)));
-        assert_eq!(detector.verdict_on(A, next), Some(Verdict::Gone));
+        assert_eq!(
+            detector.incarnation_state(A, next),
+            Some(PeerState::Silent),
+            "the new incarnation has not been heard"
+        );
+        detector.on_datagram(A, Millis(130));
+        detector.on_heartbeat(A, report_of(next));
+        assert_eq!(detector.incarnation_state(A, next), Some(PeerState::Alive));
+        assert!(detector.on_refused(A, Millis(140)));
+        assert_eq!(detector.incarnation_state(A, next), Some(PeerState::Gone));
     }
 
     #[test]
     fn a_suspicion_was_false_when_the_same_process_is_heard_again() {
         let mut detector = detector();
-        pass(&mut detector, 100, 200, &[]);
+        advance(&mut detector, 100, 200, &[]);
         for (node, incarnation) in [(A, RUN), (B, Incarnation(8))] {
-            assert!(detector.heard(node, Millis(210)));
-            detector.told(node, says(incarnation));
-            detector.told(node, says(incarnation));
+            assert!(detector.on_datagram(node, Millis(210)));
+            detector.on_heartbeat(node, report_of(incarnation));
+            detector.on_heartbeat(node, report_of(incarnation));
         }
-        assert_eq!(detector.false_suspicions(), 1, "B has started anew");
+        assert_eq!(detector.false_suspicions(), 1, "B has restarted");
     }
 
-    /// A leader that heard nobody any more kept its segments as long as the others heard it: 3 s, until it was healed.
+    /// Otherwise a leader that receives nothing would keep its segments for as long as the others receive its
+    /// heartbeats.
     #[test]
-    fn who_hears_nobody_is_silent_however_loud() {
+    fn isolated_peer_counts_as_silent() {
         let mut detector = detector();
-        detector.told(B, Told { deaf: true, ..says(RUN) });
-        assert_eq!(pass(&mut detector, 100, 140, &[A, B]), []);
-        assert_eq!(pass(&mut detector, 150, 200, &[A, B]), [B]);
-        detector.told(B, Told { deaf: true, ..says(RUN) });
-        assert_eq!(pass(&mut detector, 210, 220, &[A, B]), [B]);
-        assert!(!detector.refused(B, Millis(219)), "it speaks: a process is there");
-        detector.told(B, says(RUN));
-        assert!(detector.heard(B, Millis(230)));
-        assert_eq!(pass(&mut detector, 230, 260, &[A, B]), []);
-        assert_eq!(detector.false_suspicions(), 0, "it was of no use");
+        detector.on_heartbeat(B, PeerReport { isolated: true, ..report_of(RUN) });
+        assert_eq!(advance(&mut detector, 100, 140, &[A, B]), []);
+        assert_eq!(advance(&mut detector, 150, 200, &[A, B]), [B]);
+        detector.on_heartbeat(B, PeerReport { isolated: true, ..report_of(RUN) });
+        assert_eq!(advance(&mut detector, 210, 220, &[A, B]), [B]);
+        assert!(!detector.on_refused(B, Millis(219)), "its datagrams show that a process is running");
+        detector.on_heartbeat(B, report_of(RUN));
+        assert!(detector.on_datagram(B, Millis(230)));
+        assert_eq!(advance(&mut detector, 230, 260, &[A, B]), []);
+        assert_eq!(detector.false_suspicions(), 0, "suspecting an isolated peer is correct");
     }
 
     #[test]
-    fn who_wants_to_be_pardoned_is_noticed_once() {
+    fn fenced_peer_is_reported_once() {
         let mut detector = detector();
-        let barred = Told { barred: true, ..says(RUN) };
-        assert!(detector.told(A, barred) && !detector.told(A, barred));
-        assert_eq!(detector.barred(), [A]);
-        pass(&mut detector, 100, 200, &[]);
-        assert_eq!(detector.barred(), [], "it must be heard for that");
-        detector.heard(A, Millis(210));
-        assert!(!detector.told(A, says(RUN)));
-        assert_eq!(detector.barred(), []);
+        let fenced = PeerReport { fenced: true, ..report_of(RUN) };
+        assert!(detector.on_heartbeat(A, fenced) && !detector.on_heartbeat(A, fenced));
+        assert_eq!(detector.fenced_peers(), [A]);
+        advance(&mut detector, 100, 200, &[]);
+        assert_eq!(detector.fenced_peers(), [], "only live peers are listed");
+        detector.on_datagram(A, Millis(210));
+        assert!(!detector.on_heartbeat(A, report_of(RUN)));
+        assert_eq!(detector.fenced_peers(), []);
     }
 
-    /// Also where only one direction was broken, and it was heard all the time.
+    /// This also covers a one-way outage, during which the peer's datagrams kept arriving.
     #[test]
-    fn who_hears_us_again_has_missed_something() {
+    fn ack_after_gap_counts_as_reconnect() {
         let mut detector = detector();
         assert!(
-            !detector.answered(A, Millis(115)) && !detector.answered(A, Millis(160)),
-            "a lost probe or two"
+            !detector.on_ack(A, Millis(115)) && !detector.on_ack(A, Millis(160)),
+            "one or two lost heartbeats are not a gap"
         );
-        pass(&mut detector, 160, 300, &[A, B]);
-        assert_eq!(detector.returns(A), 0);
-        assert!(detector.answered(A, Millis(300)) && !detector.answered(A, Millis(315)), "once");
-        assert_eq!((detector.returns(A), detector.returns(B)), (1, 0));
+        advance(&mut detector, 160, 300, &[A, B]);
+        assert_eq!(detector.reconnects(A), 0);
+        assert!(detector.on_ack(A, Millis(300)) && !detector.on_ack(A, Millis(315)), "once");
+        assert_eq!((detector.reconnects(A), detector.reconnects(B)), (1, 0));
     }
 
     #[test]
-    fn who_leaves_is_forgotten_and_who_joins_has_time() {
+    fn removed_peer_is_forgotten_and_new_peer_gets_full_timeout() {
         let mut detector = detector();
-        detector.watch(&[B, NodeId(9)], Millis(140));
-        assert!(!detector.heard(A, Millis(141)));
-        assert_eq!(pass(&mut detector, 140, 180, &[B]), []);
-        assert_eq!(pass(&mut detector, 190, 200, &[B]), [NodeId(9)]);
+        detector.set_peers(&[B, NodeId(9)], Millis(140));
+        assert!(!detector.on_datagram(A, Millis(141)));
+        assert_eq!(advance(&mut detector, 140, 180, &[B]), []);
+        assert_eq!(advance(&mut detector, 190, 200, &[B]), [NodeId(9)]);
     }
 }

@@ -1,14 +1,14 @@
-//! What a voter has promised: to acknowledge a silent process no more, so that its segments can be given away.
+//! Fence grants: a voter stops acknowledging a silent process, so that the process's segments can be reassigned.
 //!
 //! ```text
-//!   probe of X  ──> acknowledge ──> noted: when                     leader ──> promise ──> how long ago the last was
+//!   probe from X ──> acknowledge ──> time recorded         leader ──> fence ──> time since the last acknowledgement
 //! ```
 //!
-//! Both go through one lock, so an acknowledgement is either noted before the promise, and told with it, or not given.
-//! A promise is about one process of X under one standing. It ends when this voter has applied a `Pardon` of X or a new
-//! process of X; a takeover does not end it, since it may come in several parts.
+//! Both paths take one lock, so an acknowledgement is either recorded before the grant and reported with it, or
+//! refused. A grant covers one incarnation of X in one fence generation. It ends when this voter applies a `Unfence` of
+//! X or a new incarnation of X. A takeover does not end it, because a takeover may be committed in several parts.
 //!
-//! The model of takeovers in `testbed` fails without any one of these rules.
+//! The takeover model in `testbed` fails if any of these rules is removed.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,128 +16,139 @@ use std::sync::{Mutex, PoisonError};
 use ipsec::types::{Incarnation, Millis};
 use raft::state::{Members, NodeId, VotersAt};
 
-/// What a voter goes by, at one moment.
+/// A snapshot of the cluster state on which a voter bases its decisions.
 #[derive(Clone, Copy, Debug)]
-pub struct Known<'a> {
+pub struct VoterView<'a> {
     /// The applied state.
     pub members: &'a Members,
-    /// The entry that names the voters that this node goes by.
+    /// The log entry that defines this node's current voter set.
     pub voters_at: VotersAt,
 }
 
-/// What a probe says of its sender.
+/// The sender's state, as reported in a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct ProbeClaim {
     pub incarnation: Incarnation,
     pub applied: u64,
     pub voters_at: VotersAt,
 }
 
-/// Whether a probe is acknowledged, and if not, why.
+/// The response to a probe: an acknowledgement, or the reason for refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Verdict {
+pub enum ProbeStatus {
     Acknowledged,
-    /// This voter's own start is not committed, or not applied here.
+    /// This voter's own incarnation is not yet committed and applied locally.
     Starting,
-    /// Another process of the sender runs, as far as this voter has applied the log.
+    /// The sender is not the current incarnation of its node, according to this voter's applied state.
     NotRunning,
-    /// The sender has not applied what was taken from it, or does not know the voters.
+    /// The sender has not applied the loss of its segments, or has an outdated voter set.
     Behind,
-    /// This voter has promised to acknowledge it no more.
-    Promised,
+    /// This voter has fenced the sender.
+    Fenced,
 }
 
-impl Verdict {
-    pub const ALL: [Verdict; 5] =
-        [Verdict::Acknowledged, Verdict::Starting, Verdict::NotRunning, Verdict::Behind, Verdict::Promised];
+impl ProbeStatus {
+    pub const ALL: [ProbeStatus; 5] = [
+        ProbeStatus::Acknowledged,
+        ProbeStatus::Starting,
+        ProbeStatus::NotRunning,
+        ProbeStatus::Behind,
+        ProbeStatus::Fenced,
+    ];
 }
 
-/// What is to be promised.
+/// The process to fence, and its fence generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct FenceTarget {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    pub standing: u64,
+    pub generation: u64,
 }
 
-/// A promise, as it is told to the leader.
+/// A fence grant, as reported to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Promised {
-    /// The process that promised: another one will have forgotten it.
+pub struct FenceGrant {
+    /// The granting incarnation. The grant does not survive its restart.
     pub by: Incarnation,
-    /// How long ago it last acknowledged that process, or an earlier process of this node may have.
+    /// Milliseconds since this voter last acknowledged the target, or since a previous incarnation may have done so.
     pub ago_ms: u64,
 }
 
-/// The book of one voter's process.
+/// The acknowledgements and fence grants of one voter process.
 #[derive(Debug)]
-pub struct Book {
+pub struct FenceTable {
     me: NodeId,
     incarnation: Incarnation,
-    /// What this process knows nothing of may have been acknowledged by the one before it, until now.
-    began: Millis,
-    pages: Mutex<BTreeMap<NodeId, Page>>,
+    /// The start of this process. The previous incarnation may have acknowledged any peer until then.
+    started_at: Millis,
+    entries: Mutex<BTreeMap<NodeId, FenceEntry>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Page {
+struct FenceEntry {
     last_acknowledged: Option<Millis>,
-    promised: Option<(Incarnation, u64)>,
+    fenced: Option<(Incarnation, u64)>,
 }
 
-impl Book {
-    pub fn new(me: NodeId, incarnation: Incarnation, now: Millis) -> Book {
-        Book { me, incarnation, began: now, pages: Mutex::default() }
+impl FenceTable {
+    pub fn new(me: NodeId, incarnation: Incarnation, now: Millis) -> FenceTable {
+        FenceTable { me, incarnation, started_at: now, entries: Mutex::default() }
     }
 
-    /// Judges a probe of `from`, which may be this node itself.
-    pub fn acknowledge(&self, from: NodeId, claim: Claim, known: Known<'_>, now: Millis) -> Verdict {
-        if !known.members.runs(self.me, self.incarnation) {
-            return Verdict::Starting;
+    /// Decides whether to acknowledge a probe from `from`, which may be this node.
+    pub fn acknowledge(
+        &self,
+        from: NodeId,
+        claim: ProbeClaim,
+        view: VoterView<'_>,
+        now: Millis,
+    ) -> ProbeStatus {
+        if !view.members.is_running(self.me, self.incarnation) {
+            return ProbeStatus::Starting;
         }
-        let Some(member) = known.members.get(from) else { return Verdict::NotRunning };
-        if !known.members.runs(from, claim.incarnation) {
-            return Verdict::NotRunning;
+        let Some(member) = view.members.get(from) else { return ProbeStatus::NotRunning };
+        if !view.members.is_running(from, claim.incarnation) {
+            return ProbeStatus::NotRunning;
         }
-        if claim.applied < member.taken_at || claim.voters_at < known.voters_at {
-            return Verdict::Behind;
+        if claim.applied < member.deposed_at || claim.voters_at < view.voters_at {
+            return ProbeStatus::Behind;
         }
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let page = pages.entry(from).or_default();
-        if page.promised == Some((claim.incarnation, member.standing)) {
-            return Verdict::Promised;
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = entries.entry(from).or_default();
+        if entry.fenced == Some((claim.incarnation, member.fence_generation)) {
+            return ProbeStatus::Fenced;
         }
-        // Whatever was promised is about an earlier process or standing: applied here, so over for good.
-        page.promised = None;
-        page.last_acknowledged = Some(now);
-        Verdict::Acknowledged
+        // Any remaining grant covers an earlier incarnation or generation, so it has ended for good.
+        entry.fenced = None;
+        entry.last_acknowledged = Some(now);
+        ProbeStatus::Acknowledged
     }
 
-    /// Promises, if what is asked for is the state of affairs here: who asks about another process or standing is behind
-    /// this voter, or ahead of it and will ask again.
-    pub fn promise(&self, wanted: Wanted, known: Known<'_>, now: Millis) -> Option<Promised> {
-        let Wanted { node, incarnation, standing } = wanted;
-        let current = known.members.get(node).is_some_and(|member| member.standing == standing)
-            && known.members.runs(node, incarnation)
-            && known.members.runs(self.me, self.incarnation);
-        // Nobody can promise about itself: it is the others who must not acknowledge it.
+    /// Fences `target` if it matches the local state. A leader that names another incarnation or generation is either
+    /// behind this voter, or ahead of it and will retry.
+    pub fn fence(&self, target: FenceTarget, view: VoterView<'_>, now: Millis) -> Option<FenceGrant> {
+        let FenceTarget { node, incarnation, generation } = target;
+        let current = view.members.get(node).is_some_and(|member| member.fence_generation == generation)
+            && view.members.is_running(node, incarnation)
+            && view.members.is_running(self.me, self.incarnation);
+        // A node cannot fence itself: the other voters must stop acknowledging it.
         if !current || node == self.me {
             return None;
         }
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let page = pages.entry(node).or_default();
-        page.promised = Some((incarnation, standing));
-        let last = page.last_acknowledged.unwrap_or(self.began);
-        Some(Promised { by: self.incarnation, ago_ms: now.since(last) })
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = entries.entry(node).or_default();
+        entry.fenced = Some((incarnation, generation));
+        let last = entry.last_acknowledged.unwrap_or(self.started_at);
+        Some(FenceGrant { by: self.incarnation, ago_ms: now.since(last) })
     }
 
-    /// True while a promise about this process stands.
-    pub fn has_promised(&self, wanted: Wanted) -> bool {
-        let pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        pages
-            .get(&wanted.node)
-            .is_some_and(|page| page.promised == Some((wanted.incarnation, wanted.standing)))
+    /// Returns whether a grant for `target` is in force.
+    pub fn is_fenced(&self, target: FenceTarget) -> bool {
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries
+            .get(&target.node)
+            .is_some_and(|entry| entry.fenced == Some((target.incarnation, target.generation)))
     }
 }
 
@@ -145,8 +156,8 @@ impl Book {
 mod tests {
     use crypto::Secret;
     use raft::state::{
-        AddMember, Assign, Authority, Cause, ClusterId, Command, CreateCluster, CreateToken, Effect, KeyHash,
-        NewMember, Pardon, Start, State, Suffrage, TokenId, TokenProof, TokenUse,
+        AddMember, Assign, Ca, Cause, ClusterId, Command, CreateCluster, CreateToken, Effect, KeyHash,
+        NewMember, ProcessStart, State, Suffrage, TokenId, TokenProof, TokenUse, Unfence,
     };
 
     use super::*;
@@ -155,79 +166,81 @@ mod tests {
     const OUR_RUN: Incarnation = Incarnation(0xa1);
     const THEIR_RUN: Incarnation = Incarnation(0xb1);
 
-    /// A cluster of two whose processes run.
-    struct World {
+    /// The state of a cluster with two running nodes.
+    struct TestCluster {
         state: State,
         index: u64,
-        them: NodeId,
+        peer: NodeId,
     }
 
-    impl World {
-        fn new() -> World {
-            let mut world = World { state: State::default(), index: 1, them: ME };
+    impl TestCluster {
+        fn new() -> TestCluster {
+            let mut cluster = TestCluster { state: State::default(), index: 1, peer: ME };
             let new = |name: &str| NewMember {
                 name: name.into(),
                 address: "192.0.2.1:7400".into(),
                 software: "1".into(),
-                speaks: 1,
+                max_version: 1,
             };
             let at = Millis(1);
-            world.done(Command::CreateCluster(CreateCluster {
+            cluster.apply(Command::CreateCluster(CreateCluster {
                 name: "lab".into(),
                 id: ClusterId([1; 16]),
                 founder: ME,
-                founder_as: new("a"),
+                founder_member: new("a"),
                 founder_key: KeyHash([1; 32]),
-                authority: Authority { certificate: vec![1], key: Secret::from([1; 32]) },
+                ca: Ca { certificate: vec![1], key: Secret::from([1; 32]) },
                 at,
             }));
-            world.start(ME, OUR_RUN);
+            cluster.start(ME, OUR_RUN);
             let token = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
             let TokenUse { id, proof } = token;
             let (role, uses, expires_at) = (Suffrage::Voter, 1, Millis(u64::MAX));
-            world.done(Command::CreateToken(CreateToken { id, proof, role, uses, expires_at, at }));
+            cluster.apply(Command::CreateToken(CreateToken { id, proof, role, uses, expires_at, at }));
             let (key, replaces) = (KeyHash([2; 32]), None);
             let add = AddMember { member: new("b"), key, token, replaces, at };
-            let Effect::Joined(them) = world.done(Command::AddMember(add)) else { panic!("it joined") };
-            world.them = them;
-            world.start(world.them, THEIR_RUN);
-            world
+            let Effect::Joined(peer) = cluster.apply(Command::AddMember(add)) else {
+                panic!("expected Effect::Joined")
+            };
+            cluster.peer = peer;
+            cluster.start(cluster.peer, THEIR_RUN);
+            cluster
         }
 
-        fn done(&mut self, command: Command) -> Effect {
+        fn apply(&mut self, command: Command) -> Effect {
             self.index += 1;
             self.state.apply(self.index, &command).result.unwrap()
         }
 
         fn start(&mut self, node: NodeId, incarnation: Incarnation) {
             let expected = self.state.members().get(node).unwrap().incarnation;
-            let start = Start {
+            let start = ProcessStart {
                 incarnation,
                 address: "192.0.2.1:7400".into(),
                 software: "1".into(),
-                speaks: 1,
+                max_version: 1,
                 at: Millis(2),
             };
-            self.done(Command::Incarnate { node, expected, start });
+            self.apply(Command::Incarnate { node, expected, start });
         }
 
         fn assign(&mut self, to: NodeId, incarnation: Incarnation) {
             let segment = ipsec::types::Segment(7);
             let segments = vec![(segment, self.state.segment(segment).epoch)];
             let (standby, cause, at, takeover) = (None, Cause::Moved, Millis(3), None);
-            self.done(Command::Assign(Assign { segments, to, incarnation, standby, cause, at, takeover }));
+            self.apply(Command::Assign(Assign { segments, to, incarnation, standby, cause, at, takeover }));
         }
 
-        fn known(&self) -> Known<'_> {
-            Known { members: self.state.members(), voters_at: entry(5) }
+        fn view(&self) -> VoterView<'_> {
+            VoterView { members: self.state.members(), voters_at: entry(5) }
         }
 
-        fn wanted(&self) -> Wanted {
-            Wanted { node: self.them, incarnation: THEIR_RUN, standing: 0 }
+        fn target(&self) -> FenceTarget {
+            FenceTarget { node: self.peer, incarnation: THEIR_RUN, generation: 0 }
         }
 
-        fn claim(&self) -> Claim {
-            Claim { incarnation: THEIR_RUN, applied: self.index, voters_at: entry(5) }
+        fn claim(&self) -> ProbeClaim {
+            ProbeClaim { incarnation: THEIR_RUN, applied: self.index, voters_at: entry(5) }
         }
     }
 
@@ -235,94 +248,101 @@ mod tests {
         VotersAt { term: 3, node: 1, index }
     }
 
-    fn book() -> Book {
-        Book::new(ME, OUR_RUN, Millis(1_000))
+    fn new_table() -> FenceTable {
+        FenceTable::new(ME, OUR_RUN, Millis(1_000))
     }
 
     #[test]
-    fn what_is_acknowledged() {
-        let mut world = World::new();
-        world.assign(world.them, THEIR_RUN);
-        world.assign(ME, OUR_RUN);
-        let taken_at = world.index;
-        let claim = world.claim();
-        for (claim, verdict) in [
-            (claim, Verdict::Acknowledged),
-            (Claim { incarnation: OUR_RUN, ..claim }, Verdict::NotRunning),
-            (Claim { incarnation: Incarnation(0), ..claim }, Verdict::NotRunning),
-            (Claim { applied: taken_at - 1, ..claim }, Verdict::Behind),
-            (Claim { voters_at: entry(4), ..claim }, Verdict::Behind),
-            (Claim { voters_at: entry(6), ..claim }, Verdict::Acknowledged),
-            // Written by a leader that was deposed, and known to nobody else.
-            (Claim { voters_at: VotersAt { term: 2, ..entry(6) }, ..claim }, Verdict::Behind),
+    fn only_current_claims_are_acknowledged() {
+        let mut cluster = TestCluster::new();
+        cluster.assign(cluster.peer, THEIR_RUN);
+        cluster.assign(ME, OUR_RUN);
+        let taken_at = cluster.index;
+        let claim = cluster.claim();
+        for (claim, status) in [
+            (claim, ProbeStatus::Acknowledged),
+            (ProbeClaim { incarnation: OUR_RUN, ..claim }, ProbeStatus::NotRunning),
+            (ProbeClaim { incarnation: Incarnation(0), ..claim }, ProbeStatus::NotRunning),
+            (ProbeClaim { applied: taken_at - 1, ..claim }, ProbeStatus::Behind),
+            (ProbeClaim { voters_at: entry(4), ..claim }, ProbeStatus::Behind),
+            (ProbeClaim { voters_at: entry(6), ..claim }, ProbeStatus::Acknowledged),
+            // An entry from a deposed leader that no other node has.
+            (ProbeClaim { voters_at: VotersAt { term: 2, ..entry(6) }, ..claim }, ProbeStatus::Behind),
         ] {
-            assert_eq!(book().acknowledge(world.them, claim, world.known(), Millis(1)), verdict, "{claim:?}");
+            assert_eq!(
+                new_table().acknowledge(cluster.peer, claim, cluster.view(), Millis(1)),
+                status,
+                "{claim:?}"
+            );
         }
-        assert_eq!(book().acknowledge(NodeId(99), claim, world.known(), Millis(1)), Verdict::NotRunning);
-        // Our own start is not applied yet.
-        let young = Book::new(ME, Incarnation(0xa2), Millis(1));
-        assert_eq!(young.acknowledge(world.them, claim, world.known(), Millis(1)), Verdict::Starting);
-        assert_eq!(young.promise(world.wanted(), world.known(), Millis(2)), None);
+        assert_eq!(
+            new_table().acknowledge(NodeId(99), claim, cluster.view(), Millis(1)),
+            ProbeStatus::NotRunning
+        );
+        // This voter's own incarnation is not applied yet.
+        let young = FenceTable::new(ME, Incarnation(0xa2), Millis(1));
+        assert_eq!(young.acknowledge(cluster.peer, claim, cluster.view(), Millis(1)), ProbeStatus::Starting);
+        assert_eq!(young.fence(cluster.target(), cluster.view(), Millis(2)), None);
     }
 
     #[test]
-    fn a_promise_tells_when_the_last_acknowledgement_was_and_is_kept() {
-        let world = World::new();
-        let book = book();
-        let judge = |at| book.acknowledge(world.them, world.claim(), world.known(), Millis(at));
-        assert_eq!(judge(1_040), Verdict::Acknowledged);
-        assert_eq!(judge(1_060), Verdict::Acknowledged);
-        let promised = book.promise(world.wanted(), world.known(), Millis(1_075)).unwrap();
-        assert_eq!(promised, Promised { by: OUR_RUN, ago_ms: 15 });
-        assert!(book.has_promised(world.wanted()));
-        assert_eq!(judge(1_080), Verdict::Promised);
-        let again = book.promise(world.wanted(), world.known(), Millis(1_090)).unwrap();
-        assert_eq!(again.ago_ms, 30, "asked twice, nothing was acknowledged in between");
+    fn grant_reports_last_acknowledgement_and_blocks_further_ones() {
+        let cluster = TestCluster::new();
+        let table = new_table();
+        let probe = |at| table.acknowledge(cluster.peer, cluster.claim(), cluster.view(), Millis(at));
+        assert_eq!(probe(1_040), ProbeStatus::Acknowledged);
+        assert_eq!(probe(1_060), ProbeStatus::Acknowledged);
+        let grant = table.fence(cluster.target(), cluster.view(), Millis(1_075)).unwrap();
+        assert_eq!(grant, FenceGrant { by: OUR_RUN, ago_ms: 15 });
+        assert!(table.is_fenced(cluster.target()));
+        assert_eq!(probe(1_080), ProbeStatus::Fenced);
+        let again = table.fence(cluster.target(), cluster.view(), Millis(1_090)).unwrap();
+        assert_eq!(again.ago_ms, 30, "no acknowledgement between the two requests");
     }
 
-    /// The process before this one may have acknowledged until it ended.
+    /// The previous incarnation may have sent acknowledgements until it exited.
     #[test]
-    fn never_acknowledged_means_since_this_process_began() {
-        let world = World::new();
-        let promised = book().promise(world.wanted(), world.known(), Millis(1_020)).unwrap();
-        assert_eq!(promised.ago_ms, 20);
+    fn grant_without_acknowledgement_counts_from_process_start() {
+        let cluster = TestCluster::new();
+        let grant = new_table().fence(cluster.target(), cluster.view(), Millis(1_020)).unwrap();
+        assert_eq!(grant.ago_ms, 20);
     }
 
     #[test]
-    fn a_promise_ends_with_a_pardon_or_a_new_process_and_not_with_a_takeover() {
-        let judge = |book: &Book, world: &World, claim| {
-            book.acknowledge(world.them, claim, world.known(), Millis(2_000))
+    fn grant_ends_on_unfence_or_restart_but_not_takeover() {
+        let probe = |table: &FenceTable, cluster: &TestCluster, claim| {
+            table.acknowledge(cluster.peer, claim, cluster.view(), Millis(2_000))
         };
-        let mut world = World::new();
-        world.assign(world.them, THEIR_RUN);
-        let book = book();
-        book.promise(world.wanted(), world.known(), Millis(1_100)).unwrap();
-        world.assign(ME, OUR_RUN);
-        assert_eq!(judge(&book, &world, world.claim()), Verdict::Promised);
-        let pardon = Command::Pardon(Pardon { node: world.them, standing: 0 });
-        world.done(pardon);
-        assert_eq!(judge(&book, &world, world.claim()), Verdict::Acknowledged);
-        assert_eq!(book.promise(world.wanted(), world.known(), Millis(2_100)), None, "the old standing");
+        let mut cluster = TestCluster::new();
+        cluster.assign(cluster.peer, THEIR_RUN);
+        let table = new_table();
+        table.fence(cluster.target(), cluster.view(), Millis(1_100)).unwrap();
+        cluster.assign(ME, OUR_RUN);
+        assert_eq!(probe(&table, &cluster, cluster.claim()), ProbeStatus::Fenced);
+        let unfence = Command::Unfence(Unfence { node: cluster.peer, fence_generation: 0 });
+        cluster.apply(unfence);
+        assert_eq!(probe(&table, &cluster, cluster.claim()), ProbeStatus::Acknowledged);
+        assert_eq!(table.fence(cluster.target(), cluster.view(), Millis(2_100)), None, "outdated generation");
 
-        let wanted = Wanted { standing: 1, ..world.wanted() };
-        book.promise(wanted, world.known(), Millis(2_200)).unwrap();
+        let target = FenceTarget { generation: 1, ..cluster.target() };
+        table.fence(target, cluster.view(), Millis(2_200)).unwrap();
         let next = Incarnation(0xb2);
-        world.start(world.them, next);
-        let claim = Claim { incarnation: next, ..world.claim() };
-        assert_eq!(judge(&book, &world, claim), Verdict::Acknowledged);
-        assert_eq!(book.promise(wanted, world.known(), Millis(2_300)), None, "a process that is gone");
+        cluster.start(cluster.peer, next);
+        let claim = ProbeClaim { incarnation: next, ..cluster.claim() };
+        assert_eq!(probe(&table, &cluster, claim), ProbeStatus::Acknowledged);
+        assert_eq!(table.fence(target, cluster.view(), Millis(2_300)), None, "outdated incarnation");
     }
 
     #[test]
-    fn nobody_promises_about_itself_or_the_unknown() {
-        let world = World::new();
-        for wanted in [
-            Wanted { node: ME, incarnation: OUR_RUN, standing: 0 },
-            Wanted { node: NodeId(99), ..world.wanted() },
-            Wanted { standing: 1, ..world.wanted() },
-            Wanted { incarnation: OUR_RUN, ..world.wanted() },
+    fn fencing_self_or_unknown_target_is_refused() {
+        let cluster = TestCluster::new();
+        for target in [
+            FenceTarget { node: ME, incarnation: OUR_RUN, generation: 0 },
+            FenceTarget { node: NodeId(99), ..cluster.target() },
+            FenceTarget { generation: 1, ..cluster.target() },
+            FenceTarget { incarnation: OUR_RUN, ..cluster.target() },
         ] {
-            assert_eq!(book().promise(wanted, world.known(), Millis(1_100)), None, "{wanted:?}");
+            assert_eq!(new_table().fence(target, cluster.view(), Millis(1_100)), None, "{target:?}");
         }
     }
 }

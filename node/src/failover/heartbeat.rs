@@ -1,16 +1,16 @@
-//! What probes and answers say: the renewal of leases, and the signs of life.
+//! The heartbeat protocol: probes and responses that renew leases and feed failure detection.
 //!
 //! ```text
-//!   probe    incarnation (8) | sequence (8) | applied (8) | voters at: term, leader, index (8 each) | flags (1)
-//!   answer   sequence (8) | verdict (1)
+//!   probe     incarnation (8) | sequence (8) | applied (8) | voters at: term, leader, index (8 each) | flags (1)
+//!   response  sequence (8) | status (1)
 //! ```
 //!
-//! A probe of X asks each other member to acknowledge it (`promise`); the acknowledgements of a majority of the voters
-//! extend the lease of X (`lease`), from when that round of probes was sent. Every valid datagram is a sign of life.
-//! A node that is refused because of a promise says so in its probes, and the leader pardons it (`takeover`). One that has
-//! had no answers from a majority for the time of a lease says so, too: it is deaf, and others must not rely on it.
+//! A probe from X requests an acknowledgement from every other member (`fencing`). Acknowledgements from a majority of
+//! voters extend X's lease (`lease`), counted from when that probe round was sent. Every valid datagram is a sign of
+//! life. A fenced node flags this in its probes, and the leader unfences it (`takeover`). A node with no responses from
+//! a majority for one lease duration flags itself as isolated, and other nodes must not rely on it.
 //!
-//! All in the mesh thread.
+//! Everything here runs on the mesh thread.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -23,44 +23,44 @@ use raft::{Cluster, WeakCluster};
 
 use crate::cluster::mesh;
 use crate::datapath::lease::{Lease, Renewals};
-use crate::failover::detector::Told;
-use crate::failover::fencing::{Book, Claim, Known, Verdict};
-use crate::failover::monitor::Lookout;
+use crate::failover::detector::PeerReport;
+use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
+use crate::failover::monitor::PeerMonitor;
 
 #[cfg(test)]
 mod tests;
 
-/// Rounds whose answers still count. The oldest is long past any lease.
-const ROUNDS: usize = 64;
+/// Number of rounds for which responses are still accepted. The oldest is much older than any lease.
+const ROUNDS_KEPT: usize = 64;
 
 const PROBE_LEN: usize = 49;
-const ANSWER_LEN: usize = 9;
+const RESPONSE_LEN: usize = 9;
 
-/// What a pulse goes by: the applied state, and the voters.
-pub trait Ground: Send {
+/// The heartbeat's access to the applied state and the voter set.
+pub trait ClusterSource: Send {
     fn state(&self) -> Arc<State>;
     fn voters(&self) -> Voters;
 }
 
-/// The voters that this node goes by, committed or not.
+/// This node's effective voter configuration, committed or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// One set, or two while they are being changed: a majority of each is needed.
+    /// One set, or two during joint consensus. A majority of each is required.
     pub sets: Vec<BTreeSet<NodeId>>,
-    /// The entry that names them.
+    /// The log entry that defines the sets.
     pub at: VotersAt,
-    /// The last entry that is applied here.
+    /// The last log index applied locally.
     pub applied: u64,
 }
 
 impl Voters {
-    /// What a node that went by `before` must have applied until its lease may rest on these voters: what was committed when
-    /// they were named alone. A newcomer among them has promised nothing, and may not know yet that an owner has lost its
-    /// segments; so that owner must. `None`: nothing further.
-    fn need_applied(&self, before: &Voters) -> Option<u64> {
+    /// Returns the log index that a node must apply, after changing from `before`, until it may base its lease on these
+    /// voters. The index covers everything committed when they became the sole voter set. A new voter has granted no
+    /// fence and may not know yet that an owner lost its segments, so the owner must know. `None` adds no requirement.
+    fn required_index(&self, before: &Voters) -> Option<u64> {
         match (&before.sets[..], &self.sets[..]) {
             (before, now) if before == now => None,
-            // A majority of those before is still needed.
+            // A majority of the previous voters is still required.
             ([old], [still, _]) if old == still => None,
             ([_, new], [alone]) if new == alone => Some(before.at.index),
             _ => Some(self.at.index),
@@ -68,8 +68,8 @@ impl Voters {
     }
 }
 
-/// After the node has left its cluster there is nothing to go by, and so neither lease nor acknowledgement.
-impl Ground for WeakCluster {
+/// A node that has left its cluster has an empty state, so it neither holds a lease nor acknowledges probes.
+impl ClusterSource for WeakCluster {
     fn state(&self) -> Arc<State> {
         self.upgrade().map(|cluster| cluster.state()).unwrap_or_default()
     }
@@ -79,236 +79,239 @@ impl Ground for WeakCluster {
     }
 }
 
-/// Those of now.
+/// Returns the current voter configuration.
 pub fn voters(cluster: &Cluster) -> Voters {
     let status = cluster.status();
     Voters { sets: status.voter_sets, at: status.voters_at, applied: status.applied.unwrap_or(0) }
 }
 
-/// The pulse of this process.
-pub struct Pulse<G> {
-    ground: G,
+/// The heartbeat state of this process.
+pub struct Heartbeat<G> {
+    source: G,
     me: NodeId,
     incarnation: Incarnation,
     lease_ms: u64,
     lease: Lease,
-    book: Arc<Book>,
-    lookout: Lookout,
-    /// Called when the lease has begun anew.
-    regained: Box<dyn Fn() + Send>,
+    fences: Arc<FenceTable>,
+    monitor: PeerMonitor,
+    /// Called when a lease is acquired or regained.
+    on_lease_regained: Box<dyn Fn() + Send>,
     renewals: Renewals,
-    /// Answers of whatever kind.
-    answers: Renewals,
-    /// When the first round was sent.
-    began: Option<Millis>,
+    /// All responses, including refusals.
+    responses: Renewals,
+    /// The send time of the first round.
+    first_round_at: Option<Millis>,
     voters: Voters,
-    /// No lease rests on these voters before this entry is applied here.
-    needed: u64,
-    /// When each round was sent, the newest last.
+    /// The log index that must be applied locally before the lease can be renewed with these voters.
+    required_index: u64,
+    /// Sequence number and send time of recent rounds, newest last.
     rounds: VecDeque<(u64, Millis)>,
     sequence: u64,
-    barred_by: BTreeSet<NodeId>,
-    /// That the lease is over was told.
-    lapsed: bool,
+    fenced_by: BTreeSet<NodeId>,
+    /// Whether the current lease lapse has been logged.
+    lapse_logged: bool,
 }
 
-/// Whose pulse it is, and what it keeps going.
-pub struct Parts {
+/// The identity and handles needed to create a `Heartbeat`.
+pub struct HeartbeatParts {
     pub me: NodeId,
     pub incarnation: Incarnation,
     pub lease_ms: u64,
     pub lease: Lease,
-    pub book: Arc<Book>,
-    pub lookout: Lookout,
-    /// Called in the mesh thread when the lease has begun anew.
-    pub regained: Box<dyn Fn() + Send>,
+    pub fences: Arc<FenceTable>,
+    pub monitor: PeerMonitor,
+    /// Called on the mesh thread when a lease is acquired or regained.
+    pub on_lease_regained: Box<dyn Fn() + Send>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probe {
-    pub claim: Claim,
+    pub claim: ProbeClaim,
     pub sequence: u64,
-    pub barred: bool,
-    pub deaf: bool,
+    pub fenced: bool,
+    pub isolated: bool,
     /// The sender restarts after a discontinuity. Older releases do not, and would never be acknowledged again.
     pub restarts: bool,
 }
 
-/// The last octet of a probe.
-const BARRED: u8 = 1;
-const DEAF: u8 = 2;
+/// Flags in the last octet of a probe.
+const FENCED: u8 = 1;
+const ISOLATED: u8 = 2;
 const RESTARTS: u8 = 4;
 
-impl<G: Ground> Pulse<G> {
-    pub fn new(ground: G, parts: Parts) -> Pulse<G> {
-        let Parts { me, incarnation, lease_ms, lease, book, lookout, regained } = parts;
-        Pulse {
-            voters: ground.voters(),
-            needed: 0,
-            ground,
+impl<G: ClusterSource> Heartbeat<G> {
+    pub fn new(source: G, parts: HeartbeatParts) -> Heartbeat<G> {
+        let HeartbeatParts { me, incarnation, lease_ms, lease, fences, monitor, on_lease_regained } = parts;
+        Heartbeat {
+            voters: source.voters(),
+            required_index: 0,
+            source,
             me,
             incarnation,
             lease_ms,
             lease,
-            book,
-            lookout,
-            regained,
+            fences,
+            monitor,
+            on_lease_regained,
             renewals: Renewals::default(),
-            answers: Renewals::default(),
-            began: None,
-            rounds: VecDeque::with_capacity(ROUNDS),
+            responses: Renewals::default(),
+            first_round_at: None,
+            rounds: VecDeque::with_capacity(ROUNDS_KEPT),
             sequence: 0,
-            barred_by: BTreeSet::new(),
-            lapsed: false,
+            fenced_by: BTreeSet::new(),
+            lapse_logged: false,
         }
     }
 
-    fn claim(&self, state: &State) -> Claim {
-        Claim { incarnation: self.incarnation, applied: state.applied(), voters_at: self.voters.at }
+    fn claim(&self, state: &State) -> ProbeClaim {
+        ProbeClaim { incarnation: self.incarnation, applied: state.applied(), voters_at: self.voters.at }
     }
 
-    /// Whether no majority has answered what was sent within the time of a lease: others may hear us, but not we them. Counted
-    /// as the lease is, from sending, so that whoever can have no lease is deaf. A refusal is an answer, too.
-    fn is_deaf(&self, now: Millis) -> bool {
-        let answered = self.answers.since(&self.voters.sets, self.me, Some(now));
-        let since = answered.max(self.began).unwrap_or(now);
+    /// Returns whether no majority has responded to the probes of the last lease duration; peers may still receive
+    /// them. Like the lease, this counts from the send time, so a node that cannot get a lease is isolated. Refusals
+    /// count as responses.
+    fn is_isolated(&self, now: Millis) -> bool {
+        let answered = self.responses.since(&self.voters.sets, self.me, Some(now));
+        let since = answered.max(self.first_round_at).unwrap_or(now);
         now.since(since) > self.lease_ms
     }
 
-    /// Extends the lease as far as the acknowledgements reach.
+    /// Extends the lease as far as the acknowledgements allow.
     fn renew(&mut self, now: Millis) {
-        if self.voters.applied < self.needed {
+        if self.voters.applied < self.required_index {
             return;
         }
-        let state = self.ground.state();
-        let known = Known { members: state.members(), voters_at: self.voters.at };
-        let verdict = self.book.acknowledge(self.me, self.claim(&state), known, now);
-        let ourselves = (verdict == Verdict::Acknowledged).then_some(now);
+        let state = self.source.state();
+        let view = VoterView { members: state.members(), voters_at: self.voters.at };
+        let status = self.fences.acknowledge(self.me, self.claim(&state), view, now);
+        let own_ack = (status == ProbeStatus::Acknowledged).then_some(now);
         let before = self.lease.until();
-        if let Some(since) = self.renewals.since(&self.voters.sets, self.me, ourselves)
+        if let Some(since) = self.renewals.since(&self.voters.sets, self.me, own_ack)
             && self.lease.extend(since.after(self.lease_ms), now)
         {
-            // The first one begins with the process.
+            // The first lease of the process is not logged.
             if before > Millis(0) {
                 tracing::warn!(
                     without_ms = now.since(before),
-                    "a lease again; what came meanwhile is thrown away"
+                    "lease regained; packets received without it are dropped"
                 );
             }
-            self.lapsed = false;
-            (self.regained)();
+            self.lapse_logged = false;
+            (self.on_lease_regained)();
         }
     }
 
-    /// Tells of a lapse while it lasts.
-    fn tell_lapse(&mut self, now: Millis) {
+    /// Logs a lease lapse once, while it lasts.
+    fn log_lapse(&mut self, now: Millis) {
         let lapsed = self.lease.until() > Millis(0) && !self.lease.holds(now);
-        if lapsed && !std::mem::replace(&mut self.lapsed, lapsed) {
+        if lapsed && !std::mem::replace(&mut self.lapse_logged, lapsed) {
             tracing::warn!(
-                "no lease: this node sends and takes nothing until a majority of the voters answers it"
+                "lease expired: this node sends and accepts no traffic until a majority of voters responds"
             );
         }
     }
 }
 
-impl<G: Ground> mesh::Pulse for Pulse<G> {
-    fn round(&mut self, now: Millis, peers: &[NodeId]) {
-        let voters = self.ground.voters();
-        self.needed = voters.need_applied(&self.voters).unwrap_or(self.needed);
+impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
+    fn start_round(&mut self, now: Millis, peers: &[NodeId]) {
+        let voters = self.source.voters();
+        self.required_index = voters.required_index(&self.voters).unwrap_or(self.required_index);
         self.voters = voters;
-        self.began.get_or_insert(now);
-        self.lookout.probe_round(self.is_deaf(now));
-        self.lookout.see(|detector| {
-            detector.watch(peers, now);
+        self.first_round_at.get_or_insert(now);
+        self.monitor.record_round(self.is_isolated(now));
+        self.monitor.update(|detector| {
+            detector.set_peers(peers, now);
             false
         });
-        self.barred_by.retain(|voter| peers.contains(voter));
-        self.lookout.bar_here(!self.barred_by.is_empty());
+        self.fenced_by.retain(|voter| peers.contains(voter));
+        self.monitor.set_fenced(!self.fenced_by.is_empty());
         self.sequence += 1;
-        if self.rounds.len() == ROUNDS {
+        if self.rounds.len() == ROUNDS_KEPT {
             self.rounds.pop_front();
         }
         self.rounds.push_back((self.sequence, now));
-        // Alone, our own acknowledgement is a majority.
+        // With a single voter, the local acknowledgement is a majority.
         self.renew(now);
-        self.tell_lapse(now);
+        self.log_lapse(now);
     }
 
     fn probe(&mut self, _: NodeId, now: Millis) -> Vec<u8> {
-        let state = self.ground.state();
+        let state = self.source.state();
         let claim = self.claim(&state);
-        let (barred, deaf) = (!self.barred_by.is_empty(), self.is_deaf(now));
-        Probe { claim, sequence: self.sequence, barred, deaf, restarts: true }.encode()
+        let (fenced, isolated) = (!self.fenced_by.is_empty(), self.is_isolated(now));
+        Probe { claim, sequence: self.sequence, fenced, isolated, restarts: true }.encode()
     }
 
-    fn probed(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>> {
+    fn on_probe(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>> {
         let probe = Probe::decode(probe)?;
-        let state = self.ground.state();
-        let known = Known { members: state.members(), voters_at: self.voters.at };
+        let state = self.source.state();
+        let view = VoterView { members: state.members(), voters_at: self.voters.at };
         // A stale process may own segments that the lost history gave to another node.
-        let verdict = match probe.restarts && state.stale().has_process(probe.claim.incarnation) {
-            true => Verdict::NotRunning,
-            false => self.book.acknowledge(from, probe.claim, known, now),
+        let status = match probe.restarts && state.stale().has_process(probe.claim.incarnation) {
+            true => ProbeStatus::NotRunning,
+            false => self.fences.acknowledge(from, probe.claim, view, now),
         };
-        let Probe { claim: Claim { incarnation, applied, .. }, barred, deaf, .. } = probe;
-        self.lookout.see(|detector| detector.told(from, Told { incarnation, applied, barred, deaf }));
-        let mut answer = probe.sequence.to_be_bytes().to_vec();
-        answer.push(verdict as u8);
-        Some(answer)
+        let Probe { claim: ProbeClaim { incarnation, applied, .. }, fenced, isolated, .. } = probe;
+        self.monitor.update(|detector| {
+            detector.on_heartbeat(from, PeerReport { incarnation, applied, fenced, isolated })
+        });
+        let mut response = probe.sequence.to_be_bytes().to_vec();
+        response.push(status as u8);
+        Some(response)
     }
 
-    fn answered(&mut self, from: NodeId, answer: &[u8], now: Millis) {
-        let Ok(answer) = <[u8; ANSWER_LEN]>::try_from(answer) else { return };
-        let Some((sequence, &[verdict])) = answer.split_first_chunk() else { return };
+    fn on_response(&mut self, from: NodeId, response: &[u8], now: Millis) {
+        let Ok(response) = <[u8; RESPONSE_LEN]>::try_from(response) else { return };
+        let Some((sequence, &[status])) = response.split_first_chunk() else { return };
         let sequence = u64::from_be_bytes(*sequence);
         let Some(&(_, sent)) = self.rounds.iter().find(|(round, _)| *round == sequence) else { return };
-        self.answers.acknowledged(from, sent);
-        self.lookout.see(|detector| detector.answered(from, now));
-        if verdict == Verdict::Promised as u8 {
-            self.barred_by.insert(from);
+        self.responses.record_ack(from, sent);
+        self.monitor.update(|detector| detector.on_ack(from, now));
+        if status == ProbeStatus::Fenced as u8 {
+            self.fenced_by.insert(from);
         } else {
-            self.barred_by.remove(&from);
+            self.fenced_by.remove(&from);
         }
-        self.lookout.bar_here(!self.barred_by.is_empty());
-        if verdict == Verdict::Acknowledged as u8 {
-            self.renewals.acknowledged(from, if Mutant::LateLease.lives() { now } else { sent });
+        self.monitor.set_fenced(!self.fenced_by.is_empty());
+        if status == ProbeStatus::Acknowledged as u8 {
+            self.renewals.record_ack(from, if Mutant::LateLease.is_injected() { now } else { sent });
             self.renew(now);
         }
     }
 
-    fn heard(&mut self, from: NodeId, now: Millis) {
-        self.lookout.see(|detector| detector.heard(from, now));
+    fn on_frame(&mut self, from: NodeId, now: Millis) {
+        self.monitor.update(|detector| detector.on_datagram(from, now));
     }
 
-    fn due(&mut self, now: Millis) -> Option<Millis> {
-        self.lookout.see(|detector| detector.look(now));
-        self.lookout.next()
-    }
-}
-
-impl<G> fmt::Debug for Pulse<G> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Pulse(node {}, round {})", self.me, self.sequence)
+    fn on_timer(&mut self, now: Millis) -> Option<Millis> {
+        self.monitor.update(|detector| detector.poll(now));
+        self.monitor.next_deadline()
     }
 }
 
-impl fmt::Debug for Parts {
+impl<G> fmt::Debug for Heartbeat<G> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Parts(node {})", self.me)
+        write!(f, "Heartbeat(node {}, round {})", self.me, self.sequence)
+    }
+}
+
+impl fmt::Debug for HeartbeatParts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "HeartbeatParts(node {})", self.me)
     }
 }
 
 impl Probe {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Claim { incarnation, applied, voters_at } = self.claim;
+        let ProbeClaim { incarnation, applied, voters_at } = self.claim;
         let mut octets = Vec::with_capacity(PROBE_LEN);
         let VotersAt { term, node, index } = voters_at;
         for number in [incarnation.0, self.sequence, applied, term, node, index] {
             octets.extend_from_slice(&number.to_be_bytes());
         }
         octets.push(
-            (u8::from(self.barred) * BARRED)
-                | (u8::from(self.deaf) * DEAF)
+            (u8::from(self.fenced) * FENCED)
+                | (u8::from(self.isolated) * ISOLATED)
                 | (u8::from(self.restarts) * RESTARTS),
         );
         octets
@@ -320,13 +323,13 @@ impl Probe {
         let [incarnation, sequence, applied, term, node, index] =
             <&[[u8; 8]; 6]>::try_from(numbers).ok()?.map(u64::from_be_bytes);
         let voters_at = VotersAt { term, node, index };
-        let claim = Claim { incarnation: Incarnation(incarnation), applied, voters_at };
+        let claim = ProbeClaim { incarnation: Incarnation(incarnation), applied, voters_at };
         let flags = octets[PROBE_LEN - 1];
         Some(Probe {
             claim,
             sequence,
-            barred: flags & BARRED != 0,
-            deaf: flags & DEAF != 0,
+            fenced: flags & FENCED != 0,
+            isolated: flags & ISOLATED != 0,
             restarts: flags & RESTARTS != 0,
         })
     }

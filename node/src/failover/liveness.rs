@@ -1,56 +1,57 @@
-//! Who lives, as this node sees it: what probes and links tell, in one value that changes as a whole.
+//! A consistent snapshot of this node's view of which members are alive, from heartbeats and link states.
 //!
-//! An opinion, never a proof: a node that is found silent may be at work behind a broken cable. What is decided on it
-//! is made safe by promises and leases (`takeover`), incarnations and epochs.
+//! The view can be wrong: a silent node may still be running behind a broken link. Decisions based on it are made safe
+//! by fence grants and leases (`takeover`), incarnations and epochs.
 
 use std::collections::BTreeMap;
 
 use ipsec::types::Incarnation;
 use raft::state::{NodeId, State};
 
-/// What is known of the members. This node itself is always among those heard.
+/// The state of each member. This node is always listed as alive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Liveness {
-    pub nodes: BTreeMap<NodeId, Signs>,
+    pub nodes: BTreeMap<NodeId, MemberStatus>,
 }
 
-/// The signs of life of one node.
+/// The observed status of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Signs {
-    pub verdict: Verdict,
-    /// The process that its last probe was of.
+pub struct MemberStatus {
+    pub state: PeerState,
+    /// The incarnation in its last heartbeat.
     pub incarnation: Incarnation,
-    /// How far its last probe said that it has applied the log.
+    /// The applied log index in its last heartbeat.
     pub applied: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum PeerState {
     Alive,
-    /// Not heard of for the suspect time, or deaf for as long.
+    /// Not heard from, or isolated, for the suspect timeout.
     Silent,
-    /// Its connections are closed and new ones are refused: nothing listens there.
+    /// Its connections are closed and new ones are refused, so no process is listening.
     Gone,
 }
 
 impl Liveness {
-    /// True when the running process of `node` is heard, and is at most `behind` entries behind this node's state.
-    pub fn is_able(&self, state: &State, node: NodeId, behind: u64) -> bool {
-        let signs = self.nodes.get(&node);
-        signs.is_some_and(|signs| {
-            signs.verdict == Verdict::Alive
-                && state.members().runs(node, signs.incarnation)
-                && signs.applied.saturating_add(behind) >= state.applied()
+    /// Returns whether the current incarnation of `node` is alive and at most `behind` entries behind this node's
+    /// state.
+    pub fn is_available(&self, state: &State, node: NodeId, behind: u64) -> bool {
+        let status = self.nodes.get(&node);
+        status.is_some_and(|status| {
+            status.state == PeerState::Alive
+                && state.members().is_running(node, status.incarnation)
+                && status.applied.saturating_add(behind) >= state.applied()
         })
     }
 
-    /// `None`: never heard of.
-    pub fn verdict(&self, node: NodeId) -> Option<Verdict> {
-        self.nodes.get(&node).map(|signs| signs.verdict)
+    /// Returns `None` for an unknown node.
+    pub fn state(&self, node: NodeId) -> Option<PeerState> {
+        self.nodes.get(&node).map(|status| status.state)
     }
 
     pub fn is_silent(&self, node: NodeId) -> bool {
-        self.verdict(node).is_none_or(|verdict| verdict != Verdict::Alive)
+        self.state(node).is_none_or(|state| state != PeerState::Alive)
     }
 }
 
@@ -59,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_never_heard_is_silent() {
-        let alive = Signs { verdict: Verdict::Alive, incarnation: Incarnation(7), applied: 5 };
-        let gone = Signs { verdict: Verdict::Gone, ..alive };
+    fn unknown_node_is_silent() {
+        let alive = MemberStatus { state: PeerState::Alive, incarnation: Incarnation(7), applied: 5 };
+        let gone = MemberStatus { state: PeerState::Gone, ..alive };
         let liveness = Liveness { nodes: [(NodeId(1), alive), (NodeId(2), gone)].into() };
         assert!(!liveness.is_silent(NodeId(1)));
         assert!(liveness.is_silent(NodeId(2)) && liveness.is_silent(NodeId(3)));
-        assert!(!liveness.is_able(&State::default(), NodeId(1), 0), "no member of this state");
+        assert!(!liveness.is_available(&State::default(), NodeId(1), 0), "not a member in this state");
     }
 }

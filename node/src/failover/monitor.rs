@@ -1,8 +1,8 @@
-//! What this node sees of the others, for all who decide: the detector behind one door, and word when its verdicts change.
+//! Shares the failure detector between threads, and notifies subscribers when a peer's state changes.
 //!
 //! ```text
-//!   mesh thread ── heard, told, look ──┐                  ┌──> takeover (the leader's), succession (the followers')
-//!   links ── refused ──────────────────┴──> Lookout ──────┴──> placement, status
+//!   mesh thread ── datagrams, heartbeats, poll ──┐                   ┌──> takeover (leader), election (followers)
+//!   links ── refused ────────────────────────────┴──> PeerMonitor ───┴──> placement, status
 //! ```
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,128 +15,129 @@ use raft::transport::{LinkState, Peers};
 use tokio::sync::watch;
 
 use crate::failover::detector::Detector;
-use crate::failover::liveness::{Liveness, Signs, Verdict};
+use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
 use crate::io::clock::{Clock, SystemClock};
 
-/// Clones are one.
+/// A handle to the failure detector. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Lookout(Arc<Inner>);
+pub struct PeerMonitor(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     detector: Mutex<Detector>,
-    /// A promise keeps others from acknowledging this node itself.
-    barred_here: AtomicBool,
-    /// This node itself has no answers from a majority.
-    deaf_here: AtomicBool,
-    /// Of probes.
+    /// A fence grant keeps other nodes from acknowledging this node.
+    fenced: AtomicBool,
+    /// This node is not acknowledged by a majority.
+    isolated: AtomicBool,
+    /// Number of heartbeat rounds.
     rounds: AtomicU64,
-    news: watch::Sender<()>,
+    changes: watch::Sender<()>,
 }
 
-impl Lookout {
-    /// Nobody is seen before the probes begin.
-    pub fn new(suspect_ms: u64, probe_ms: u64) -> Lookout {
+impl PeerMonitor {
+    /// Creates a monitor that knows no peers until heartbeats start.
+    pub fn new(suspect_ms: u64, probe_ms: u64) -> PeerMonitor {
         let detector = Mutex::new(Detector::new(suspect_ms, probe_ms));
-        Lookout(Arc::new(Inner {
+        PeerMonitor(Arc::new(Inner {
             detector,
-            barred_here: AtomicBool::new(false),
-            deaf_here: AtomicBool::new(false),
+            fenced: AtomicBool::new(false),
+            isolated: AtomicBool::new(false),
             rounds: AtomicU64::new(0),
-            news: watch::Sender::new(()),
+            changes: watch::Sender::new(()),
         }))
     }
 
-    /// Changes whenever a verdict does, or somebody wants to be pardoned, or hears us again.
-    pub fn news(&self) -> watch::Receiver<()> {
-        self.0.news.subscribe()
+    /// Subscribes to changes: of a peer's state, a node becoming fenced or isolated, or a peer reconnecting.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
     }
 
-    /// All members, this node among them.
+    /// Returns the state of all members, including this node.
     pub fn liveness(&self, cluster: &Cluster) -> Liveness {
         let mut liveness = self.detector().liveness();
         let (me, state) = (cluster.node(), cluster.state());
         let incarnation = state.members().get(me).map(|member| member.incarnation).unwrap_or_default();
-        let here = Signs { verdict: Verdict::Alive, incarnation, applied: state.applied() };
+        let here = MemberStatus { state: PeerState::Alive, incarnation, applied: state.applied() };
         liveness.nodes.insert(me, here);
         liveness
     }
 
-    /// `None` for this node itself, and for who is no member.
-    pub fn verdict(&self, node: NodeId) -> Option<Verdict> {
-        self.detector().verdict(node)
+    /// Returns a peer's state, or `None` for this node and for non-members.
+    pub fn state(&self, node: NodeId) -> Option<PeerState> {
+        self.detector().state(node)
     }
 
-    /// The same of one process of `node`.
-    pub fn verdict_on(&self, node: NodeId, incarnation: Incarnation) -> Option<Verdict> {
-        self.detector().verdict_on(node, incarnation)
+    /// Returns the state of one incarnation of `node`.
+    pub fn incarnation_state(&self, node: NodeId, incarnation: Incarnation) -> Option<PeerState> {
+        self.detector().incarnation_state(node, incarnation)
     }
 
-    /// When `node` was heard last.
-    pub fn heard_at(&self, node: NodeId) -> Option<Millis> {
-        self.detector().heard_at(node)
+    /// Returns the time when `node` was last heard.
+    pub fn last_heard(&self, node: NodeId) -> Option<Millis> {
+        self.detector().last_heard(node)
     }
 
-    /// How often `node` has begun to hear this node again: each time it has missed something.
-    pub fn returns(&self, node: NodeId) -> u64 {
-        self.detector().returns(node)
+    /// Returns how often `node` has resumed acknowledging after a gap, during which it missed datagrams.
+    pub fn reconnects(&self, node: NodeId) -> u64 {
+        self.detector().reconnects(node)
     }
 
-    /// Who is alive and not acknowledged because of a promise: to be pardoned.
-    pub fn barred(&self) -> Vec<NodeId> {
-        self.detector().barred()
+    /// Returns the live peers that are fenced, and so need to be unfenced.
+    pub fn fenced_peers(&self) -> Vec<NodeId> {
+        self.detector().fenced_peers()
     }
 
-    /// Whether this node is not acknowledged because of a promise. A leader that was found silent by the leader before it
-    /// must pardon itself: nobody else does.
-    pub fn barred_here(&self) -> bool {
-        self.0.barred_here.load(Ordering::Relaxed)
+    /// Returns whether this node is fenced. A leader that the previous leader fenced must unfence itself, because no
+    /// other node will.
+    pub fn is_fenced(&self) -> bool {
+        self.0.fenced.load(Ordering::Relaxed)
     }
 
-    /// For the mesh thread.
-    pub fn bar_here(&self, barred: bool) {
-        if !self.0.barred_here.swap(barred, Ordering::Relaxed) && barred {
-            self.0.news.send_replace(());
+    /// Records whether this node is fenced. Called by the mesh thread.
+    pub fn set_fenced(&self, fenced: bool) {
+        if !self.0.fenced.swap(fenced, Ordering::Relaxed) && fenced {
+            self.0.changes.send_replace(());
         }
     }
 
-    /// Whether this node hears nobody. Who is deaf accuses nobody: it is he who is cut off.
-    pub fn deaf_here(&self) -> bool {
-        self.0.deaf_here.load(Ordering::Relaxed)
+    /// Returns whether this node is isolated. An isolated node must not suspect others, because the fault is likely its
+    /// own.
+    pub fn is_isolated(&self) -> bool {
+        self.0.isolated.load(Ordering::Relaxed)
     }
 
-    /// Rounds of probes so far: the sign of life of the mesh thread.
+    /// Returns the number of heartbeat rounds so far, which shows that the mesh thread is running.
     pub fn rounds(&self) -> u64 {
         self.0.rounds.load(Ordering::Relaxed)
     }
 
-    /// For the mesh thread, at each round.
-    pub fn probe_round(&self, deaf: bool) {
+    /// Records a heartbeat round. Called by the mesh thread.
+    pub fn record_round(&self, isolated: bool) {
         self.0.rounds.fetch_add(1, Ordering::Relaxed);
-        if self.0.deaf_here.swap(deaf, Ordering::Relaxed) != deaf {
-            self.0.news.send_replace(());
+        if self.0.isolated.swap(isolated, Ordering::Relaxed) != isolated {
+            self.0.changes.send_replace(());
         }
     }
 
-    /// How often somebody was found silent who was not dead.
+    /// Returns how often a running peer was suspected.
     pub fn false_suspicions(&self) -> u64 {
         self.detector().false_suspicions()
     }
 
-    /// For the mesh thread. `change` says whether there is news.
-    pub fn see(&self, change: impl FnOnce(&mut Detector) -> bool) {
+    /// Updates the detector, and notifies subscribers if `change` returns true.
+    pub fn update(&self, change: impl FnOnce(&mut Detector) -> bool) {
         if change(&mut self.detector()) {
-            self.0.news.send_replace(());
+            self.0.changes.send_replace(());
         }
     }
 
-    /// When to look again at the latest.
-    pub fn next(&self) -> Option<Millis> {
-        self.detector().next()
+    /// Returns the latest time for the detector's next poll.
+    pub fn next_deadline(&self) -> Option<Millis> {
+        self.detector().next_deadline()
     }
 
-    /// Takes in what the links see, for ever.
-    pub async fn follow(self, mut peers: watch::Receiver<Peers>) {
+    /// Reports refused connections to the detector until the links shut down.
+    pub async fn follow_links(self, mut peers: watch::Receiver<Peers>) {
         loop {
             let now = SystemClock.now();
             let refused: Vec<(NodeId, Millis)> = peers
@@ -148,7 +149,7 @@ impl Lookout {
                 })
                 .collect();
             for (node, since) in refused {
-                self.see(|detector| detector.refused(node, since));
+                self.update(|detector| detector.on_refused(node, since));
             }
             if peers.changed().await.is_err() {
                 return;
@@ -157,7 +158,7 @@ impl Lookout {
     }
 
     fn detector(&self) -> MutexGuard<'_, Detector> {
-        // Each change leaves a whole detector behind.
+        // Every update leaves the detector consistent, so poisoning can be ignored.
         self.0.detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,18 +1,18 @@
-//! The leader's part when an owner is silent: its segments go to others, and never to two at a time.
+//! Takeover, run by the leader: reassigns a silent owner's segments without ever allowing two owners.
 //!
 //! ```text
-//!   silent ──> promises of a majority ──> the lease that they may have left has passed ──> Assign ──> the others own
-//!     │                                                                          ^
-//!     ├── gone: nothing listens there, so nothing writes (I7 is bounded then) ───┘
-//!     └── heard again before that ──> Pardon: promises and late assignments are void
+//!   silent ──> fence grants from a majority ──> any remaining lease has expired ──> Assign ──> new owners serve
+//!     │                                                                        ^
+//!     ├── gone: nothing listens there, so nothing sends (I7 is then bounded) ──┘
+//!     └── responds again in time ──> unfence: grants and late assignments are void
 //! ```
 //!
-//! A promise is an answer of a voter (`promise`): when it last acknowledged the owner. The lease of the owner has ended
-//! `lease + margin` after the latest of a majority of these (DESIGN 6; the model in `testbed` says that it is so).
-//! Apply refuses the assignment when the owner was pardoned, or a promiser has started anew.
+//! A voter's grant (`fencing`) states when it last acknowledged the owner. The owner's lease has expired `lease +
+//! margin` after the latest such time in a majority of grants; the model in `testbed` checks this. The assignment is
+//! rejected when applied if the owner was unfenced or a granting voter has restarted.
 //!
-//! An owner that is gone needs no waiting: that very process has ended, or somebody forges that. In the latter case I1 still
-//! holds, by epochs and blocks, and the bound of `replay = "bounded"` covers what both accept.
+//! An owner that is gone needs no wait: either that process has exited, or the evidence is forged. In the latter case,
+//! epochs and blocks still guarantee I1, and the bound of `replay = "bounded"` covers what both nodes accept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,47 +21,47 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ipsec::types::{Incarnation, Millis};
-use raft::state::{Assign, Command, NodeId, Owner, Pardon, State, Takeover, VotersAt};
+use raft::state::{Assign, Command, NodeId, Owner, State, Takeover, Unfence, VotersAt};
 use raft::{Cluster, ProposeError, Role};
 use tokio::task::JoinSet;
 
 use crate::cluster::drain;
-use crate::cluster::rpc::{Asks, Topic};
-use crate::cluster::time::Calendar;
-use crate::failover::fencing::{Book, Known, Wanted};
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::time::ClusterClock;
+use crate::failover::fencing::{FenceTable, FenceTarget, VoterView};
 use crate::failover::heartbeat::{Voters, voters};
-use crate::failover::liveness::Verdict;
-use crate::failover::monitor::Lookout;
+use crate::failover::liveness::PeerState;
+use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement;
-use crate::failover::placement::{Seen, Shift};
+use crate::failover::placement::{LeaderView, SegmentMove};
 use crate::io::clock::{Clock, SystemClock};
 
-/// How long a question for a promise may take, and how long until it is asked again.
-const ASK_WITHIN: Duration = Duration::from_millis(200);
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+/// Timeout and retry delay for fence requests.
+const FENCE_TIMEOUT: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// Nobody is heard anew more often than this, and nothing is looked at more rarely.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Maximum interval between checks. Peer liveness is not refreshed more often than this.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A leader that is deaf for so long gives up the lead: one that was only held up hears the others at once.
+/// A leader resigns after being isolated for this long. One that was only stalled gets responses again immediately.
 const RESIGN_AFTER: Duration = Duration::from_millis(100);
-const RESIGN_AGAIN: Duration = Duration::from_secs(1);
+const RESIGN_RETRY: Duration = Duration::from_secs(1);
 
-/// Added to each lease before it counts as over: two readings of clocks in whole milliseconds, and clocks that run
-/// differently, by at most a hundredth.
+/// Margins added to a lease before it counts as expired: for two clock readings in whole milliseconds, and for up to 1%
+/// clock drift.
 const MARGIN_MS: u64 = 2;
 const DRIFT_DIVISOR: u64 = 100;
 
 #[derive(Clone, Debug)]
 pub struct Takeovers {
     pub cluster: Cluster,
-    pub lookout: Lookout,
-    pub asks: Asks,
-    pub calendar: Calendar,
+    pub monitor: PeerMonitor,
+    pub rpc: Rpc,
+    pub cluster_clock: ClusterClock,
     pub lease_ms: u64,
 }
 
-/// What a voter is asked. In the octets of `asks`.
+/// A fence request to a voter.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Question {
     #[prost(uint64, tag = "1")]
@@ -72,7 +72,7 @@ pub struct Question {
     standing: u64,
 }
 
-/// What it answers; without a promise when it knows better than who asks, or not enough yet.
+/// A voter's response. It has no grant if the voter's state is ahead of or behind the leader's.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Answer {
     #[prost(message, optional, tag = "1")]
@@ -87,211 +87,228 @@ pub struct Given {
     ago_ms: u64,
 }
 
-/// Answers for promises out of this voter's book.
-pub fn answer_for(asks: &Asks, cluster: Cluster, book: Arc<Book>) {
-    asks.on(Topic::Promise, move |_, question: Question| {
+/// Registers the handler that grants fence requests from this voter's table.
+pub fn register_handler(rpc: &Rpc, cluster: Cluster, fences: Arc<FenceTable>) {
+    rpc.register(Method::Fence, move |_, request: Question| {
         let (state, voters) = (cluster.state(), voters(&cluster));
-        let known = Known { members: state.members(), voters_at: voters.at };
-        let promised = book.promise(question.into(), known, SystemClock.now());
-        let promise = promised.map(|promised| Given { by: promised.by.0, ago_ms: promised.ago_ms });
-        std::future::ready(Answer { promise })
+        let view = VoterView { members: state.members(), voters_at: voters.at };
+        let granted = fences.fence(request.into(), view, SystemClock.now());
+        let grant = granted.map(|granted| Given { by: granted.by.0, ago_ms: granted.ago_ms });
+        std::future::ready(Answer { promise: grant })
     });
 }
 
-/// Who has promised that nothing of a process can be written any more, and by which voters that was counted.
+/// Evidence that a process can no longer send: the granting voters, and the voter configuration used to count them.
 #[derive(Clone, Debug, Default)]
-struct Released {
-    promisers: Vec<(NodeId, Incarnation)>,
+struct FenceEvidence {
+    grantors: Vec<(NodeId, Incarnation)>,
     voters: Option<VotersAt>,
 }
 
-/// A promise as the leader counts it.
+/// A fence grant as the leader records it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Promise {
+struct ReceivedGrant {
     by: Incarnation,
-    /// From then on no lease rests on this voter.
+    /// The time after which no lease depends on this voter's acknowledgements.
     free_at: Millis,
 }
 
 impl Takeovers {
-    /// For ever; does something only while this node leads.
+    /// Runs forever, but acts only while this node is the leader.
     pub async fn run(self) {
-        let mut news = self.lookout.news();
-        let mut every = tokio::time::interval(LOOK_EVERY);
-        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut under_way: BTreeSet<NodeId> = BTreeSet::new();
+        let mut changes = self.monitor.subscribe();
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut in_progress: BTreeSet<NodeId> = BTreeSet::new();
         let mut tasks: JoinSet<NodeId> = JoinSet::new();
         let mut resign_at = None;
-        let mut settled = Settled { voters_at: VotersAt::default(), since: SystemClock.now() };
+        let mut voters_since = VotersSince { voters_at: VotersAt::default(), since: SystemClock.now() };
         loop {
             tokio::select! {
-                _ = every.tick() => {}
-                _ = news.changed() => {}
+                _ = ticker.tick() => {}
+                _ = changes.changed() => {}
                 Some(ended) = tasks.join_next() => match ended {
                     Ok(node) => {
-                        under_way.remove(&node);
+                        in_progress.remove(&node);
                     }
-                    // Without knowing whose it was, all are looked at again.
+                    // The failed task's node is unknown, so restart all takeovers.
                     Err(error) => {
-                        tracing::error!(%error, "a takeover ended without an outcome");
+                        tracing::error!(%error, "takeover task failed");
                         tasks.shutdown().await;
-                        under_way.clear();
+                        in_progress.clear();
                     }
                 }
             }
-            settled.follow(voters(&self.cluster).at, SystemClock.now());
+            voters_since.update(voters(&self.cluster).at, SystemClock.now());
             if self.cluster.status().role != Role::Leader {
                 continue;
             }
-            if self.lookout.deaf_here() {
-                // To it all others look dead. Whoever hears the others is to lead, and to take what is ours.
+            if self.monitor.is_isolated() {
+                // All peers look dead to an isolated leader. A connected node should lead and take over this node's
+                // segments.
                 let due = *resign_at.get_or_insert_with(|| Instant::now() + RESIGN_AFTER);
                 if Instant::now() >= due {
-                    resign_at = Some(Instant::now() + RESIGN_AGAIN);
-                    tokio::spawn(resign(self.cluster.clone(), self.asks.clone()));
+                    resign_at = Some(Instant::now() + RESIGN_RETRY);
+                    tokio::spawn(resign(self.cluster.clone(), self.rpc.clone()));
                 }
                 continue;
             }
             resign_at = None;
             let state = self.cluster.state();
-            for node in
-                self.silent(&state).into_iter().filter(|&node| under_way.insert(node)).collect::<Vec<_>>()
+            for node in self
+                .dead_owners(&state)
+                .into_iter()
+                .filter(|&node| in_progress.insert(node))
+                .collect::<Vec<_>>()
             {
                 let takeovers = self.clone();
-                tasks.spawn(attempt(node, async move { takeovers.take_from(node, settled).await }));
+                tasks.spawn(attempt(node, async move { takeovers.take_over(node, voters_since).await }));
             }
-            // This node too: it may have been found silent by the leader before it.
-            let here = self.lookout.barred_here().then(|| self.cluster.node());
-            for node in self.lookout.barred().into_iter().chain(here) {
-                if under_way.insert(node) {
+            // Include this node: the previous leader may have fenced it.
+            let here = self.monitor.is_fenced().then(|| self.cluster.node());
+            for node in self.monitor.fenced_peers().into_iter().chain(here) {
+                if in_progress.insert(node) {
                     let takeovers = self.clone();
-                    tasks.spawn(attempt(node, async move { takeovers.pardon(node).await }));
+                    tasks.spawn(attempt(node, async move { takeovers.unfence(node).await }));
                 }
             }
         }
     }
 
-    /// Who is found dead and owns something.
-    fn silent(&self, state: &State) -> Vec<NodeId> {
+    /// Returns the nodes that are considered dead and still own segments.
+    fn dead_owners(&self, state: &State) -> Vec<NodeId> {
         let is_silent = |node: NodeId| {
-            self.lookout.verdict(node).is_some_and(|verdict| verdict != Verdict::Alive) && serves(state, node)
+            self.monitor.state(node).is_some_and(|peer_state| peer_state != PeerState::Alive)
+                && serves(state, node)
         };
         state.members().iter().map(|member| member.id).filter(|&node| is_silent(node)).collect()
     }
 
-    /// Takes over what `node` owns, unless it is heard again or this node ceases to lead.
-    async fn take_from(&self, node: NodeId, settled: Settled) {
+    /// Takes over the segments of `node`, unless it responds again or this node loses leadership.
+    async fn take_over(&self, node: NodeId, voters_since: VotersSince) {
         let state = self.cluster.state();
         let Some(member) = state.members().get(node) else { return };
-        let wanted = Wanted { node, incarnation: member.incarnation, standing: member.standing };
-        let Some(Released { promisers, voters }) = self.released(wanted, settled).await else { return };
-        let silent_ms = self.lookout.heard_at(node).map_or(0, |heard| SystemClock.now().since(heard));
-        let from = Owner { node, incarnation: wanted.incarnation };
-        let takeover = Takeover { from, standing: wanted.standing, promisers, voters, silent_ms };
+        let target =
+            FenceTarget { node, incarnation: member.incarnation, generation: member.fence_generation };
+        let Some(FenceEvidence { grantors, voters }) = self.await_fence(target, voters_since).await else {
+            return;
+        };
+        let silent_ms =
+            self.monitor.last_heard(node).map_or(0, |last_frame| SystemClock.now().since(last_frame));
+        let from = Owner { node, incarnation: target.incarnation };
+        let takeover =
+            Takeover { from, fence_generation: target.generation, granters: grantors, voters, silent_ms };
         let state = self.cluster.state();
-        let (shifts, at) = (self.shifts(&state, node), self.calendar.utc());
+        let (shifts, at) = (self.planned_takeovers(&state, node), self.cluster_clock.utc());
         let assigns = shifts.into_iter().filter_map(|shift| assign(&state, shift, &takeover, at));
-        // Side by side: they share a flush.
+        // Propose concurrently, so that the entries share a flush.
         let proposed: FuturesUnordered<_> =
             assigns.map(|assign| self.cluster.propose(Command::Assign(assign))).collect();
         let outcomes: Vec<_> = proposed.collect().await;
         for error in outcomes.into_iter().filter_map(Result::err) {
-            tracing::info!(%node, %error, "a takeover did not come about");
+            tracing::info!(%node, %error, "takeover not committed");
         }
     }
 
-    /// Waits until nothing of that process can be written any more. Returns who has promised so: nobody, where the
-    /// process is gone. `None`: it is heard again, has started anew, or we do not lead any more.
-    async fn released(&self, wanted: Wanted, mut settled: Settled) -> Option<Released> {
-        let mut promises: BTreeMap<NodeId, Promise> = BTreeMap::new();
+    /// Waits until the target process can no longer send. Returns the granting voters, or none if the process is gone.
+    /// Returns `None` if it responds again or has restarted, or this node is no longer the leader.
+    async fn await_fence(&self, target: FenceTarget, mut voters_since: VotersSince) -> Option<FenceEvidence> {
+        let mut grants: BTreeMap<NodeId, ReceivedGrant> = BTreeMap::new();
         loop {
             let lost = self.cluster.status().role != Role::Leader
-                || self.lookout.deaf_here()
-                || !is_current(&self.cluster.state(), wanted);
-            match self.lookout.verdict_on(wanted.node, wanted.incarnation) {
+                || self.monitor.is_isolated()
+                || !is_current(&self.cluster.state(), target);
+            match self.monitor.incarnation_state(target.node, target.incarnation) {
                 _ if lost => return None,
-                None | Some(Verdict::Alive) => return None,
-                Some(Verdict::Gone) => return Some(Released::default()),
-                Some(Verdict::Silent) => {}
+                None | Some(PeerState::Alive) => return None,
+                Some(PeerState::Gone) => return Some(FenceEvidence::default()),
+                Some(PeerState::Silent) => {}
             }
             let voters = voters(&self.cluster);
-            settled.follow(voters.at, SystemClock.now());
-            if let Some(free_at) = free_at(&voters, &promises) {
+            voters_since.update(voters.at, SystemClock.now());
+            if let Some(free_at) = free_at(&voters, &grants) {
                 let now = SystemClock.now();
-                let free_at =
-                    free_at.max(settled.since.after(self.term_ms() + LOOK_EVERY.as_millis() as u64));
+                let free_at = free_at
+                    .max(voters_since.since.after(self.max_lease_ms() + POLL_INTERVAL.as_millis() as u64));
                 if now >= free_at {
-                    let promisers = promises.iter().map(|(&node, promise)| (node, promise.by)).collect();
-                    return Some(Released { promisers, voters: Some(voters.at) });
+                    let grantors = grants.iter().map(|(&node, grant)| (node, grant.by)).collect();
+                    return Some(FenceEvidence { grantors, voters: Some(voters.at) });
                 }
-                let left = Duration::from_millis(free_at.since(now)).min(LOOK_EVERY);
+                let left = Duration::from_millis(free_at.since(now)).min(POLL_INTERVAL);
                 tokio::time::sleep(left).await;
             } else {
-                self.ask(&voters, wanted, &mut promises).await;
+                self.request_grants(&voters, target, &mut grants).await;
             }
         }
     }
 
-    /// Asks the voters that have not promised yet, until one more has.
-    async fn ask(&self, voters: &Voters, wanted: Wanted, promises: &mut BTreeMap<NodeId, Promise>) {
+    /// Sends fence requests to the voters that have not granted one yet. Returns early once a majority has.
+    async fn request_grants(
+        &self,
+        voters: &Voters,
+        target: FenceTarget,
+        grants: &mut BTreeMap<NodeId, ReceivedGrant>,
+    ) {
         let all = voters.sets.iter().flatten().copied().collect::<BTreeSet<_>>();
-        let asked = all.into_iter().filter(|voter| *voter != wanted.node && !promises.contains_key(voter));
-        let question = Question::from(wanted);
-        let mut answers: FuturesUnordered<_> = asked
+        let pending = all.into_iter().filter(|voter| *voter != target.node && !grants.contains_key(voter));
+        let request = Question::from(target);
+        let mut responses: FuturesUnordered<_> = pending
             .map(|voter| async move {
-                let answer = self.asks.ask::<Answer>(voter, Topic::Promise, &question, ASK_WITHIN).await;
-                (voter, answer.ok().and_then(|answer| answer.promise))
+                let response = self.rpc.call::<Answer>(voter, Method::Fence, &request, FENCE_TIMEOUT).await;
+                (voter, response.ok().and_then(|response| response.promise))
             })
             .collect();
         let mut any = false;
-        while let Some((voter, given)) = answers.next().await {
+        while let Some((voter, given)) = responses.next().await {
             if let Some(Given { by, ago_ms }) = given {
                 let last = SystemClock.now().0.saturating_sub(ago_ms);
-                let free_at = Millis(last).after(self.term_ms());
-                promises.insert(voter, Promise { by: Incarnation(by), free_at });
+                let free_at = Millis(last).after(self.max_lease_ms());
+                grants.insert(voter, ReceivedGrant { by: Incarnation(by), free_at });
                 any = true;
             }
-            if free_at(voters, promises).is_some() {
+            if free_at(voters, grants).is_some() {
                 return;
             }
         }
         if !any {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// How long a lease may last after an acknowledgement, by our clock.
-    fn term_ms(&self) -> u64 {
+    /// Returns the maximum lease duration after an acknowledgement, by the local clock.
+    fn max_lease_ms(&self) -> u64 {
         self.lease_ms + self.lease_ms / DRIFT_DIVISOR + MARGIN_MS
     }
 
-    fn shifts(&self, state: &State, from: NodeId) -> Vec<Shift> {
+    fn planned_takeovers(&self, state: &State, from: NodeId) -> Vec<SegmentMove> {
         let voters = self.cluster.status().voters;
-        let liveness = self.lookout.liveness(&self.cluster);
-        let seen = Seen { voters: &voters, liveness: &liveness };
-        let plan = placement::plan(state, seen, self.calendar.utc());
+        let liveness = self.monitor.liveness(&self.cluster);
+        let leader_view = LeaderView { voters: &voters, liveness: &liveness };
+        let plan = placement::plan(state, leader_view, self.cluster_clock.utc());
         plan.takeovers.into_iter().filter(|shift| shift.from == from).collect()
     }
 
-    /// The node is there, and some voter has promised to acknowledge it no more.
-    async fn pardon(&self, node: NodeId) {
-        let Some(standing) = self.cluster.state().members().get(node).map(|member| member.standing) else {
+    /// Unfences a live node that some voter has fenced.
+    async fn unfence(&self, node: NodeId) {
+        let Some(fence_generation) =
+            self.cluster.state().members().get(node).map(|member| member.fence_generation)
+        else {
             return;
         };
-        match self.cluster.propose(Command::Pardon(Pardon { node, standing })).await {
-            Ok(_) => tracing::info!(%node, "pardoned: it is heard again"),
+        match self.cluster.propose(Command::Unfence(Unfence { node, fence_generation })).await {
+            Ok(_) => tracing::info!(%node, "node unfenced: it is responding again"),
             Err(ProposeError::Refused(_)) => {}
-            Err(error) => tracing::debug!(%node, %error, "not pardoned"),
+            Err(error) => tracing::debug!(%node, %error, "cannot unfence node"),
         }
-        // It tells of it in its next probes, once the voters have applied this.
-        tokio::time::sleep(ASK_WITHIN).await;
+        // The node's probes report the change only after the voters have applied it.
+        tokio::time::sleep(FENCE_TIMEOUT).await;
     }
 }
 
-/// Does something about `node`. The next attempt begins when this one ends: so one that finds nothing to do, as where nobody
-/// can take the segments, must take its time all the same.
+/// Runs `work` for `node`, taking at least `RETRY_DELAY`. The next attempt starts when this one ends, so one with
+/// nothing to do, such as when no node can take the segments, would otherwise spin.
 async fn attempt(node: NodeId, work: impl Future<Output = ()>) -> NodeId {
-    let again = tokio::time::Instant::now() + ASK_AGAIN;
+    let again = tokio::time::Instant::now() + RETRY_DELAY;
     work.await;
     if tokio::time::Instant::now() < again {
         tokio::time::sleep_until(again).await;
@@ -299,23 +316,23 @@ async fn attempt(node: NodeId, work: impl Future<Output = ()>) -> NodeId {
     node
 }
 
-async fn resign(cluster: Cluster, asks: Asks) {
-    tracing::warn!("this node hears no majority: it gives up the lead");
-    drain::hand_over_lead(&cluster, &asks).await;
+async fn resign(cluster: Cluster, rpc: Rpc) {
+    tracing::warn!("no responses from a majority of voters: giving up leadership");
+    drain::transfer_leadership(&cluster, &rpc).await;
 }
 
-/// Since when this node goes by the same voters. A lease may rest on a majority of those before as long as it lasts, and
-/// promises of a majority of the new ones say nothing of it.
+/// The time since which the voter configuration is unchanged. A lease may still depend on a majority of the previous
+/// voters, which grants from the new majority do not cover.
 #[derive(Clone, Copy, Debug)]
-struct Settled {
+struct VotersSince {
     voters_at: VotersAt,
     since: Millis,
 }
 
-impl Settled {
-    fn follow(&mut self, voters_at: VotersAt, now: Millis) {
+impl VotersSince {
+    fn update(&mut self, voters_at: VotersAt, now: Millis) {
         if self.voters_at != voters_at {
-            *self = Settled { voters_at, since: now };
+            *self = VotersSince { voters_at, since: now };
         }
     }
 }
@@ -324,38 +341,42 @@ fn serves(state: &State, node: NodeId) -> bool {
     state.segments().owned_by(node).any(|(_, grant)| grant.state.is_served())
 }
 
-fn is_current(state: &State, wanted: Wanted) -> bool {
-    state.members().runs(wanted.node, wanted.incarnation)
-        && state.members().get(wanted.node).is_some_and(|member| member.standing == wanted.standing)
+fn is_current(state: &State, target: FenceTarget) -> bool {
+    state.members().is_running(target.node, target.incarnation)
+        && state.members().get(target.node).is_some_and(|member| member.fence_generation == target.generation)
 }
 
-fn assign(state: &State, shift: Shift, takeover: &Takeover, at: Millis) -> Option<Assign> {
-    let Shift { to, segments, cause, .. } = shift;
+fn assign(state: &State, shift: SegmentMove, takeover: &Takeover, at: Millis) -> Option<Assign> {
+    let SegmentMove { to, segments, cause, .. } = shift;
     let incarnation = state.members().get(to)?.incarnation;
     let takeover = Some(takeover.clone());
     Some(Assign { segments, to, incarnation, standby: None, cause, at, takeover })
 }
 
-/// When the leases that rest on these voters are over; `None` before a majority (of each set) has promised.
-fn free_at(voters: &Voters, promises: &BTreeMap<NodeId, Promise>) -> Option<Millis> {
+/// Returns when all leases backed by these voters have expired, or `None` until a majority of each set has granted.
+fn free_at(voters: &Voters, grants: &BTreeMap<NodeId, ReceivedGrant>) -> Option<Millis> {
     let of = |set: &BTreeSet<NodeId>| {
         let free: Vec<Millis> =
-            set.iter().filter_map(|voter| promises.get(voter)).map(|promise| promise.free_at).collect();
+            set.iter().filter_map(|voter| grants.get(voter)).map(|grant| grant.free_at).collect();
         (free.len() > set.len() / 2).then(|| free.into_iter().max()).flatten()
     };
     let each: Option<Vec<Millis>> = voters.sets.iter().map(of).collect();
     each?.into_iter().max()
 }
 
-impl From<Wanted> for Question {
-    fn from(it: Wanted) -> Question {
-        Question { node: it.node.0, incarnation: it.incarnation.0, standing: it.standing }
+impl From<FenceTarget> for Question {
+    fn from(it: FenceTarget) -> Question {
+        Question { node: it.node.0, incarnation: it.incarnation.0, standing: it.generation }
     }
 }
 
-impl From<Question> for Wanted {
-    fn from(it: Question) -> Wanted {
-        Wanted { node: NodeId(it.node), incarnation: Incarnation(it.incarnation), standing: it.standing }
+impl From<Question> for FenceTarget {
+    fn from(it: Question) -> FenceTarget {
+        FenceTarget {
+            node: NodeId(it.node),
+            incarnation: Incarnation(it.incarnation),
+            generation: it.standing,
+        }
     }
 }
 
@@ -366,8 +387,8 @@ mod tests {
     use prost::Message as _;
 
     #[test]
-    fn a_majority_of_each_set_must_have_promised_and_be_free() {
-        for (sets, promised, free) in [
+    fn expiry_needs_grants_from_majority_of_each_set() {
+        for (sets, granted, free) in [
             (&[&[1u64, 2, 3][..]][..], &[(1u64, 100u64)][..], None),
             (&[&[1, 2, 3]], &[(1, 100), (2, 140)], Some(140)),
             (&[&[1, 2, 3]], &[(1, 100), (4, 140)], None),
@@ -377,21 +398,22 @@ mod tests {
             (&[&[]], &[(1, 100)], None),
         ] {
             let sets = sets.iter().map(|set| set.iter().map(|&id| NodeId(id)).collect()).collect();
-            let promise =
-                |&(id, at): &(u64, u64)| (NodeId(id), Promise { by: Incarnation(id), free_at: Millis(at) });
-            let promises = promised.iter().map(promise).collect();
+            let grant = |&(id, at): &(u64, u64)| {
+                (NodeId(id), ReceivedGrant { by: Incarnation(id), free_at: Millis(at) })
+            };
+            let grants = granted.iter().map(grant).collect();
             let voters = Voters { sets, ..Voters::default() };
-            assert_eq!(free_at(&voters, &promises), free.map(Millis), "{voters:?} {promised:?}");
+            assert_eq!(free_at(&voters, &grants), free.map(Millis), "{voters:?} {granted:?}");
         }
     }
 
     #[test]
-    fn golden_promise() {
-        let question = Question { node: 5, incarnation: 0xb1, standing: 3 };
-        let old = golden::same("asks/promise.v1.bin", &question.encode_to_vec());
-        assert_eq!(Question::decode(&old[..]), Ok(question));
-        let answer = Answer { promise: Some(Given { by: 0xa1, ago_ms: 57 }) };
-        let old = golden::same("asks/promised.v1.bin", &answer.encode_to_vec());
-        assert_eq!(Answer::decode(&old[..]), Ok(answer));
+    fn golden_fence_messages() {
+        let request = Question { node: 5, incarnation: 0xb1, standing: 3 };
+        let old = golden::same("asks/promise.v1.bin", &request.encode_to_vec());
+        assert_eq!(Question::decode(&old[..]), Ok(request));
+        let response = Answer { promise: Some(Given { by: 0xa1, ago_ms: 57 }) };
+        let old = golden::same("asks/promised.v1.bin", &response.encode_to_vec());
+        assert_eq!(Answer::decode(&old[..]), Ok(response));
     }
 }

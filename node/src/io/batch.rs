@@ -1,4 +1,4 @@
-//! The memory of one worker thread: datagrams received, datagrams to send, inner packets read. Safe code.
+//! Packet buffers of one worker thread: received datagrams, datagrams to send and inner packets. No `unsafe` code.
 //!
 //! ```text
 //!   RecvBatch   [ slot 0: up to 64 KiB, several equal datagrams ][ slot 1 ]...      + a list of datagrams
@@ -6,8 +6,8 @@
 //!   InnerBatch  [ packet ][ super-packet of up to 64 KiB ][ packet ]...             + their offload headers
 //! ```
 //!
-//! A slot must hold 64 KiB although most datagrams are small: with UDP_GRO the kernel hands over up to 64 KiB of equal
-//! datagrams of one peer at once, and cuts off what does not fit.
+//! A slot must hold 64 KiB although most datagrams are small: with UDP_GRO the kernel delivers up to 64 KiB of
+//! equal-sized datagrams from one peer at once, and truncates the excess.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,58 +15,58 @@ use std::ops::Range;
 use super::drops::{Drop, Drops};
 use super::offload::{Malformed, Segments, VirtioNetHdr};
 
-/// Most octets in one datagram or aggregate: the limit of the IP length field.
+/// Maximum size in bytes of a datagram or aggregate: the limit of the IP length field.
 pub const SLOT_LEN: usize = 65_536;
 
-/// Datagrams or aggregates that one `receive` takes at most.
+/// Maximum number of datagrams or aggregates per `receive` call.
 pub const RECV_SLOTS: usize = 32;
 
-/// Distance of two slots: not a power of two, else the start of every slot falls into the same few cache sets.
+/// Distance between slots. Not a power of two, which would map the start of every slot to the same few cache sets.
 const SLOT_STRIDE: usize = SLOT_LEN + 1_536;
 
-/// Most datagrams of one aggregate: the kernel collects 64 (UDP_GRO_CNT_MAX), but passes on what a peer on the same
-/// machine has sent with UDP_SEGMENT, and that may be 128 (UDP_MAX_SEGMENTS since Linux 6.9).
+/// Maximum number of datagrams per aggregate. The kernel aggregates 64 (UDP_GRO_CNT_MAX), but passes through a local
+/// peer's UDP_SEGMENT writes, which may hold 128 (UDP_MAX_SEGMENTS since Linux 6.9).
 const GRO_DATAGRAMS_MAX: usize = 128;
 
-/// Most datagrams in one batch.
+/// Maximum number of datagrams per batch.
 pub const RECV_DATAGRAMS_MAX: usize = RECV_SLOTS * GRO_DATAGRAMS_MAX;
 
-/// Most octets of one UDP datagram, or of one run for UDP_SEGMENT: 65,535 less the IPv4 and UDP headers.
+/// Maximum size in bytes of a UDP payload or a UDP_SEGMENT run: 65,535 minus the IPv4 and UDP headers.
 pub const UDP_PAYLOAD_MAX: usize = 65_507;
 
-/// Most datagrams in a run: the limit of UDP_SEGMENT before Linux 6.9.
+/// Maximum number of datagrams per run: the UDP_SEGMENT limit before Linux 6.9.
 pub const RUN_DATAGRAMS_MAX: usize = 64;
 
-/// What the send arena holds: four full runs.
+/// Size of the send arena: four full runs.
 const SEND_ARENA: usize = 4 * SLOT_LEN;
 
-/// Most runs in one batch.
+/// Maximum number of runs per batch.
 const RUNS_MAX: usize = 256;
 
-/// What the inner arena holds: small packets are packed, super-packets are few, and the whole stays in the L2 cache.
+/// Size of the inner arena. Small packets are packed and super-packets are few, so the arena can fit in the L2 cache.
 const INNER_ARENA: usize = 4 * INNER_SLOT;
 
-/// Most packets in one inner batch.
+/// Maximum number of packets per inner batch.
 pub const INNER_PACKETS_MAX: usize = 64;
 
-/// Room for one read from the device: the offload header and a packet of at most 64 KiB.
+/// Buffer size for one device read: the offload header and a packet of up to 64 KiB.
 pub const INNER_SLOT: usize = VirtioNetHdr::LEN + SLOT_LEN;
 
-/// One received datagram: where it came from and where it lies in the arena of its batch.
+/// A received datagram: its source and its position in the batch's arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Datagram {
     /// The sender; port 0 for protocol 50.
     pub peer: SocketAddr,
     /// The TOS octet or traffic class of the outer header: DSCP and ECN.
     pub tos: u8,
-    /// Came together with others in one aggregate (GRO): a filter in the kernel may have judged it by another's SPI.
+    /// True if part of a GRO aggregate. The kernel filter may then have accepted it on another datagram's SPI.
     pub aggregated: bool,
     start: u32,
     len: u32,
 }
 
 impl Datagram {
-    /// Where the payload lies in the arena: the octets after the UDP header, or the ESP header of protocol 50.
+    /// Returns the payload's range in the arena. It starts after the UDP header, or at the ESP header for protocol 50.
     pub fn range(&self) -> Range<usize> {
         self.start as usize..self.start as usize + self.len as usize
     }
@@ -80,7 +80,7 @@ impl Datagram {
     }
 }
 
-/// Datagrams received in one go.
+/// Datagrams received in one call.
 #[derive(Debug)]
 pub struct RecvBatch {
     arena: Box<[u8]>,
@@ -113,7 +113,7 @@ impl RecvBatch {
         &self.datagrams
     }
 
-    /// The list and the memory, to go through the one while changing the other in place:
+    /// Returns the datagram list and the arena, to iterate over the list while modifying payloads in place:
     ///
     /// ```
     /// # let mut batch = node::io::RecvBatch::new();
@@ -127,7 +127,7 @@ impl RecvBatch {
         (&self.datagrams, &mut self.arena)
     }
 
-    /// The memory alone, for `Inside::send`.
+    /// Returns the arena, for `Inside::send`.
     pub fn arena(&mut self) -> &mut [u8] {
         &mut self.arena
     }
@@ -136,15 +136,15 @@ impl RecvBatch {
         self.datagrams.clear();
     }
 
-    /// The memory of one slot, to be filled and then told with `accept`.
+    /// Returns the buffer of one slot. Fill it, then call `accept`.
     pub(crate) fn slot(&mut self, slot: usize) -> &mut [u8] {
         &mut self.arena[slot * SLOT_STRIDE..][..SLOT_LEN]
     }
 
-    /// Takes what the kernel wrote into a slot: `len` octets from `skip` on, cut into datagrams of `stride` octets (the
-    /// last may be shorter; 0 for one datagram). What cannot be used is counted.
-    pub(crate) fn accept(&mut self, slot: usize, filled: Filled, drops: &mut Drops) {
-        let Filled { peer, tos, skip, len, stride } = filled;
+    /// Records the data that the kernel wrote into a slot: `len` bytes at offset `skip`, split into datagrams of
+    /// `stride` bytes (the last may be shorter; 0 means a single datagram). Unusable data is counted in `drops`.
+    pub(crate) fn accept(&mut self, slot: usize, filled: SlotMeta, drops: &mut Drops) {
+        let SlotMeta { peer, tos, skip, len, stride } = filled;
         if len == 0 {
             return drops.count(Drop::Empty, 1);
         }
@@ -157,7 +157,7 @@ impl RecvBatch {
         let mut at = 0;
         while at < len {
             if self.datagrams.len() == RECV_DATAGRAMS_MAX {
-                // More pieces than the kernel promises to aggregate: refuse rather than grow.
+                // More datagrams than the kernel should ever aggregate: drop them instead of growing the list.
                 drops.count(Drop::Oversized, (len - at).div_ceil(stride) as u64);
                 return;
             }
@@ -174,9 +174,9 @@ impl RecvBatch {
     }
 }
 
-/// What the kernel said about one filled slot.
+/// The kernel's metadata for one filled slot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Filled {
+pub(crate) struct SlotMeta {
     pub peer: SocketAddr,
     pub tos: u8,
     pub skip: usize,
@@ -184,7 +184,7 @@ pub(crate) struct Filled {
     pub stride: usize,
 }
 
-/// Where a datagram goes and how it is marked.
+/// The destination and TOS value of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The receiver; the port is ignored for protocol 50.
@@ -193,7 +193,7 @@ pub struct Route {
     pub tos: u8,
 }
 
-/// Datagrams of one route that lie side by side; all have `stride` octets, only the last may have fewer.
+/// Contiguous datagrams with the same route. Each is `stride` bytes long, except that the last may be shorter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub route: Route,
@@ -207,8 +207,8 @@ impl Run {
         self.len.div_ceil(self.stride)
     }
 
-    /// Whether a datagram of `len` octets may follow: the run is still of equal sizes and within the kernel's limits.
-    fn takes(&self, route: &Route, len: usize) -> bool {
+    /// Returns true if appending `len` bytes keeps the run uniform in size and within the kernel's limits.
+    fn can_append(&self, route: &Route, len: usize) -> bool {
         self.len.is_multiple_of(self.stride)
             && len <= self.stride
             && self.len + len <= UDP_PAYLOAD_MAX
@@ -216,14 +216,14 @@ impl Run {
             && self.route == *route
     }
 
-    /// The datagrams of the run as ranges of the arena.
+    /// Returns the run's datagrams as ranges of the arena.
     pub fn datagrams(&self) -> impl Iterator<Item = Range<usize>> + use<> {
         let Run { start, len, stride, .. } = *self;
         (0..len).step_by(stride).map(move |at| start + at..start + len.min(at + stride))
     }
 }
 
-/// Datagrams to be sent in one go. Write each into the space that `slot` gives, then `commit` it:
+/// Datagrams to send in one call. Write each into the buffer returned by `slot`, then `commit` it:
 ///
 /// ```
 /// # use node::io::{SendBatch, Route};
@@ -235,8 +235,8 @@ impl Run {
 /// } // else: send the batch first
 /// ```
 ///
-/// Neighbours of one route with equal sizes become one run, which leaves in one piece with UDP_SEGMENT. So seal the
-/// packets of one client one after the other.
+/// Consecutive datagrams of the same route and size form one run, which is sent as a unit with UDP_SEGMENT. Callers
+/// should therefore seal each client's packets consecutively.
 #[derive(Debug)]
 pub struct SendBatch {
     arena: Box<[u8]>,
@@ -261,8 +261,8 @@ impl SendBatch {
         }
     }
 
-    /// Space for a datagram of at most `max` octets (more than `UDP_PAYLOAD_MAX` never fits). `None`: the batch is
-    /// full, send it first. The space holds old octets.
+    /// Returns a buffer for a datagram of up to `max` bytes, or `None` if the batch is full and must be sent first.
+    /// More than `UDP_PAYLOAD_MAX` never fits. The buffer contains stale data.
     pub fn slot(&mut self, max: usize) -> Option<&mut [u8]> {
         if self.runs.len() == RUNS_MAX || max > UDP_PAYLOAD_MAX {
             return None;
@@ -270,21 +270,21 @@ impl SendBatch {
         self.arena.get_mut(self.used..self.used + max)
     }
 
-    /// The first `len` octets of the space last given by `slot` are a datagram for `route`.
+    /// Adds the first `len` bytes of the buffer last returned by `slot` as a datagram for `route`.
     ///
     /// # Panics
-    /// If `len` is zero or more than the slot can have had: a mistake of the caller, not of a peer.
+    /// If `len` is zero or exceeds any possible slot. This is a caller bug; a peer cannot cause it.
     pub fn commit(&mut self, route: Route, len: usize) {
         assert!(len > 0 && len <= UDP_PAYLOAD_MAX && self.used + len <= self.arena.len());
         match self.runs.last_mut() {
-            Some(run) if run.takes(&route, len) => run.len += len,
+            Some(run) if run.can_append(&route, len) => run.len += len,
             _ => self.runs.push(Run { route, start: self.used, len, stride: len }),
         }
         self.used += len;
         self.datagrams += 1;
     }
 
-    /// Copies a datagram that lies elsewhere. `false`: the batch is full, or the datagram empty or too large.
+    /// Copies a datagram into the batch. Returns `false` if the batch is full, or the datagram is empty or too large.
     pub fn push(&mut self, route: Route, datagram: &[u8]) -> bool {
         if datagram.is_empty() {
             return false;
@@ -295,7 +295,7 @@ impl SendBatch {
         true
     }
 
-    /// The number of datagrams.
+    /// Returns the number of datagrams.
     pub fn len(&self) -> usize {
         self.datagrams
     }
@@ -310,7 +310,7 @@ impl SendBatch {
         self.runs.clear();
     }
 
-    /// Every datagram in order.
+    /// Iterates over the datagrams in order.
     pub fn iter(&self) -> impl Iterator<Item = (Route, &[u8])> + '_ {
         self.runs.iter().flat_map(|run| run.datagrams().map(|range| (run.route, &self.arena[range])))
     }
@@ -324,7 +324,7 @@ impl SendBatch {
     }
 }
 
-/// Inner packets read from the device; each may be a super-packet that stands for many.
+/// Inner packets read from the device. Each may be a super-packet that represents several packets.
 #[derive(Debug)]
 pub struct InnerBatch {
     arena: Box<[u8]>,
@@ -354,7 +354,7 @@ impl InnerBatch {
         }
     }
 
-    /// The number of (super-)packets.
+    /// Returns the number of (super-)packets.
     pub fn len(&self) -> usize {
         self.packets.len()
     }
@@ -363,14 +363,14 @@ impl InnerBatch {
         self.packets.is_empty()
     }
 
-    /// The octets of a (super-)packet as the device gave them: good enough to look up the addresses and ports.
+    /// Returns a (super-)packet as read from the device, which is sufficient to look up addresses and ports.
     pub fn packet(&self, index: usize) -> &[u8] {
         let packet = &self.packets[index];
         &self.arena[packet.start..packet.start + packet.len]
     }
 
-    /// The packets that a (super-)packet stands for, whole and with right checksums. Works in place: can be asked for
-    /// once per packet.
+    /// Splits a (super-)packet into complete packets with valid checksums. Works in place, so call it only once per
+    /// packet.
     pub fn segments(&mut self, index: usize) -> Result<Segments<'_>, Malformed> {
         let packet = self.packets[index];
         Segments::new(packet.header, &mut self.arena[packet.start..packet.start + packet.len])
@@ -381,7 +381,7 @@ impl InnerBatch {
         self.packets.clear();
     }
 
-    /// Space for one read (offload header and packet), or `None` if the batch is full.
+    /// Returns a buffer for one read (offload header and packet), or `None` if the batch is full.
     pub(crate) fn slot(&mut self) -> Option<&mut [u8]> {
         if self.packets.len() == INNER_PACKETS_MAX {
             return None;
@@ -389,7 +389,8 @@ impl InnerBatch {
         self.arena.get_mut(self.used..self.used + INNER_SLOT)
     }
 
-    /// Takes the `len` octets read into the last slot. `false` if they are too short for a header and an IP packet.
+    /// Records the `len` bytes read into the last slot. Returns `false` if they are too short for a header and a
+    /// packet.
     pub(crate) fn accept(&mut self, len: usize) -> bool {
         let Some((header, _)) = VirtioNetHdr::parse(&self.arena[self.used..self.used + len]) else {
             return false;
@@ -400,12 +401,13 @@ impl InnerBatch {
             return false;
         }
         self.packets.push(InnerPacket { header, start, len });
-        // The next one starts at a cache line.
+        // Align the next packet to a cache line.
         self.used = (start + len).next_multiple_of(64);
         true
     }
 
-    /// Adds a packet that lies elsewhere, as a test or a relay does. `false`: the batch is full or the packet too long.
+    /// Copies a packet into the batch, for tests and the relay. Returns `false` if the batch is full or the packet is
+    /// too long.
     pub fn push(&mut self, header: VirtioNetHdr, packet: &[u8]) -> bool {
         if packet.len() > SLOT_LEN {
             return false;
@@ -425,13 +427,13 @@ mod tests {
         Route { peer: ([192, 0, 2, 7], port).into(), tos: 0 }
     }
 
-    fn filled(skip: usize, len: usize, stride: usize) -> Filled {
-        Filled { peer: route(4500).peer, tos: 1, skip, len, stride }
+    fn filled(skip: usize, len: usize, stride: usize) -> SlotMeta {
+        SlotMeta { peer: route(4500).peer, tos: 1, skip, len, stride }
     }
 
     #[test]
-    fn an_aggregate_is_cut_at_its_stride() {
-        // (octets, stride) -> sizes
+    fn aggregate_is_split_at_stride() {
+        // (bytes, stride) -> sizes
         for (len, stride, sizes) in [
             (100, 0, vec![100]),
             (100, 100, vec![100]),
@@ -451,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_lie_side_by_side_in_their_slot() {
+    fn datagrams_are_contiguous_in_slot() {
         let (mut batch, mut drops) = (RecvBatch::new(), Drops::default());
         for (at, octet) in batch.slot(2)[20..].iter_mut().enumerate() {
             *octet = at as u8;
@@ -463,19 +465,19 @@ mod tests {
     }
 
     #[test]
-    fn bad_slots_are_counted_not_taken() {
+    fn invalid_slots_are_dropped_and_counted() {
         let (mut batch, mut drops) = (RecvBatch::new(), Drops::default());
         batch.accept(0, filled(0, 0, 0), &mut drops);
         batch.accept(0, filled(20, SLOT_LEN - 19, 0), &mut drops);
         assert_eq!((drops.get(Drop::Empty), drops.get(Drop::Oversized)), (1, 1));
-        // 65,536 datagrams of one octet: more than any batch holds.
+        // 65,536 one-byte datagrams exceed the capacity of a batch.
         batch.accept(0, filled(0, SLOT_LEN, 1), &mut drops);
         assert_eq!(batch.len(), RECV_DATAGRAMS_MAX);
         assert_eq!(drops.get(Drop::Oversized), 1 + (SLOT_LEN - RECV_DATAGRAMS_MAX) as u64);
     }
 
     #[test]
-    fn equal_neighbours_of_one_route_become_a_run() {
+    fn consecutive_datagrams_of_same_route_and_size_form_run() {
         // (route, length) of each datagram -> (count, stride) of each run
         type Case = (&'static [(u16, usize)], &'static [(usize, usize)]);
         let cases: &[Case] = &[
@@ -499,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_has_at_most_64_datagrams_and_a_mark_of_its_own() {
+    fn run_ends_at_64_datagrams_or_tos_change() {
         let mut batch = SendBatch::new();
         for _ in 0..65 {
             assert!(batch.push(route(1), &[0; 20]));
@@ -510,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_batch_says_so() {
+    fn full_batch_rejects_push() {
         let mut batch = SendBatch::new();
         assert!(batch.slot(UDP_PAYLOAD_MAX + 1).is_none());
         assert!(!batch.push(route(1), &[]));

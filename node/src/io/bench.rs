@@ -1,10 +1,10 @@
-//! How quick the IO layer is, printed and never asserted:
+//! Microbenchmarks of the I/O layer. Results are printed, never asserted:
 //!
 //! ```text
 //!   cargo test --release -p node --lib io::bench -- --ignored --nocapture
 //! ```
 //!
-//! The figures of a run belong together; compare them with each other, not with those of another day.
+//! Compare results only within one run, not across runs.
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use super::*;
 const PACKET: usize = 1_400;
 const SUPER: usize = 46 * PACKET;
 
-/// Prints the nanoseconds per unit of the best of several rounds.
+/// Prints the nanoseconds per unit of the fastest of several rounds.
 fn report(what: &str, units: u64, mut work: impl FnMut()) {
     let mut best = f64::MAX;
     for _ in 0..30 {
@@ -30,9 +30,9 @@ fn report(what: &str, units: u64, mut work: impl FnMut()) {
 
 #[test]
 #[ignore = "a measurement"]
-fn without_a_kernel() {
+fn checksum_split_and_merge() {
     let octets = vec![0x5a; SUPER];
-    report("checksum of 1,400 octets", 46 * 100, || {
+    report("checksum of 1,400 bytes", 46 * 100, || {
         for _ in 0..100 {
             for part in octets.chunks(PACKET) {
                 black_box(offload::checksum::Sum::default().octets(black_box(part)).checksum());
@@ -43,7 +43,7 @@ fn without_a_kernel() {
         let whole = Packet { v6, tcp, df: true, ..Packet::tcp(&vec![7; 46 * 1_300]) };
         let (header, original) = whole.emit_super(1_300);
         let mut batch = InnerBatch::new();
-        report(&format!("split a packet of 1,300 off a super-packet, {name}"), 46 * 10, || {
+        report(&format!("split a 1,300-byte packet off a super-packet, {name}"), 46 * 10, || {
             for _ in 0..10 {
                 batch.clear();
                 assert!(batch.push(header, &original));
@@ -64,7 +64,7 @@ fn without_a_kernel() {
         }
         let (pristine, mut packets) = (arena.clone(), Coalescer::new(Offload { tso: true, uso: true }));
         let mut writes = 0;
-        report(&format!("merge a packet of 1,300 into a super-packet, {name}"), 46 * 10, || {
+        report(&format!("merge a 1,300-byte packet into a super-packet, {name}"), 46 * 10, || {
             for _ in 0..10 {
                 arena[..100].copy_from_slice(&pristine[..100]);
                 for range in &ranges {
@@ -78,7 +78,7 @@ fn without_a_kernel() {
                 packets.clear();
             }
         });
-        println!("{:<60} {writes:>9}", "  in so many writes");
+        println!("{:<60} {writes:>9}", "  number of writes");
     }
 }
 
@@ -95,7 +95,7 @@ fn through_sockets_and_a_device() {
             for _ in 0..2_000 {
                 for at in 0..45 {
                     let peer = far.local().unwrap();
-                    // Another mark ends a run.
+                    // A different TOS value ends a run.
                     let tos = if run == 1 { at as u8 & 1 } else { 0 };
                     assert!(out.push(Route { peer, tos }, &[1; PACKET]));
                 }
@@ -114,12 +114,12 @@ fn through_sockets_and_a_device() {
             }
             println!(
                 "{:<60} {:>9} ns",
-                format!("send a datagram of 1,400, {name}"),
+                format!("send a 1,400-byte datagram, {name}"),
                 (sending / number).as_nanos()
             );
             println!(
                 "{:<60} {:>9} ns",
-                format!("receive a datagram of 1,400, {name}"),
+                format!("receive a 1,400-byte datagram, {name}"),
                 (receiving / number).as_nanos()
             );
         }
@@ -149,11 +149,11 @@ fn through_sockets_and_a_device() {
             let how = if size == 0 { "one by one" } else { "as super-packet" };
             println!(
                 "{:<60} {:>9} ns",
-                format!("read and split a packet of 1,400, {how}"),
+                format!("read and split a 1,400-byte packet, {how}"),
                 (reading / number).as_nanos()
             );
         }
-        // To nobody: what the kernel does after the device took it is dropping.
+        // There is no receiver: the kernel drops the packets after the device accepts them.
         for (how, offload) in
             [("as super-packet", Offload { tso: true, uso: true }), ("one by one", Offload::default())]
         {
@@ -179,7 +179,7 @@ fn through_sockets_and_a_device() {
             }
             println!(
                 "{:<60} {:>9} ns",
-                format!("merge and write a packet of 1,400, {how}"),
+                format!("merge and write a 1,400-byte packet, {how}"),
                 (writing / 45_000).as_nanos()
             );
         }

@@ -1,7 +1,7 @@
-//! Time, read once per batch: milliseconds that never step back, and UTC for people and certificates.
+//! Clocks, read once per batch: monotonic milliseconds, and UTC for display and certificate validation.
 //!
-//! Leases and timers use `Now::ms`. It counts on while the machine is suspended (CLOCK_BOOTTIME), so that a lease does
-//! not survive a sleep.
+//! Leases and timers use `Clock::now`. It keeps counting while the machine is suspended (CLOCK_BOOTTIME), so a lease
+//! cannot outlast a suspend.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,23 +10,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ipsec::types::Millis;
 use nix::time::{ClockId, clock_gettime};
 
-/// Where a worker takes the time from.
+/// A worker's time source.
 pub trait Clock {
-    /// Milliseconds since some fixed moment, the same for all threads and processes of the machine until it boots.
+    /// Returns monotonic milliseconds. The origin is shared by all threads and processes of the machine until it
+    /// reboots.
     fn now(&self) -> Millis;
 
-    /// Milliseconds of UTC since 1970. May step.
+    /// Returns UTC in milliseconds since 1970. May step.
     fn utc(&self) -> Millis;
 }
 
-/// The machine's own clocks: no system call (vDSO), about 25 ns each.
+/// The system clocks. A read takes about 25 ns and makes no system call (vDSO).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Millis {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: writes one timespec to a valid place. It cannot fail: the clock exists since Linux 2.6.39.
+        // SAFETY: the call writes one timespec through a valid pointer. It cannot fail: the clock exists since Linux
+        // 2.6.39.
         unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
         Millis(time.tv_sec as u64 * 1_000 + time.tv_nsec as u64 / 1_000_000)
     }
@@ -36,20 +38,20 @@ impl Clock for SystemClock {
     }
 }
 
-/// Processor time that this thread has taken. What its neighbours take, and what it waits for, is not in it.
+/// Returns the CPU time of the calling thread, which excludes other threads and time spent waiting.
 pub fn thread_time() -> Duration {
-    // It cannot fail: each thread has such a clock since Linux 2.6.12.
+    // Cannot fail: per-thread CPU clocks exist since Linux 2.6.12.
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
 
-/// A clock that a test moves by hand. Its clones show the same time.
+/// A clock that tests advance manually. Clones share the same time.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock {
     now: Rc<Cell<u64>>,
 }
 
 impl ManualClock {
-    /// What `utc` says when `now` says zero: 2025-01-01.
+    /// The value of `utc` when `now` is zero: 2025-01-01.
     pub const UTC_START: u64 = 1_735_689_600_000;
 
     pub fn advance(&self, millis: u64) {
@@ -72,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_system_clock_goes_forward_and_knows_the_year() {
+    fn system_clock_advances_and_reports_plausible_utc() {
         let first = SystemClock.now();
         std::thread::sleep(std::time::Duration::from_millis(3));
         let later = SystemClock.now().since(first);
@@ -81,15 +83,15 @@ mod tests {
     }
 
     #[test]
-    fn waiting_takes_no_processor_time() {
-        let (begun, before) = (SystemClock.now(), thread_time());
+    fn thread_time_excludes_sleep() {
+        let (started, before) = (SystemClock.now(), thread_time());
         std::thread::sleep(Duration::from_millis(200));
-        let (passed_ms, spent) = (SystemClock.now().since(begun), thread_time() - before);
+        let (passed_ms, spent) = (SystemClock.now().since(started), thread_time() - before);
         assert!(passed_ms >= 199 && spent < Duration::from_millis(100), "{spent:?} of {passed_ms} ms");
     }
 
     #[test]
-    fn clones_of_a_manual_clock_move_together() {
+    fn manual_clock_clones_share_time() {
         let clock = ManualClock::default();
         let copy = clock.clone();
         clock.advance(5);

@@ -1,23 +1,23 @@
-//! Why the IO layer threw something away: an enum, so that it is a metric label and a test assertion.
+//! Drop reasons of the I/O layer. An enum, so that metric labels and test assertions use the same values.
 
-/// One reason. Counted per datagram, or per inner packet.
+/// A drop reason, counted per datagram or per inner packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Drop {
-    /// Received: longer than the 64 KiB that a datagram can have, so the rest was cut off; or more datagrams in one
-    /// aggregate than any kernel collects.
+    /// Received: truncated because it exceeds the 64 KiB datagram limit, or an aggregate with more datagrams than any
+    /// kernel produces.
     Oversized,
-    /// Received: the kernel cut off the control data, so the size of the aggregated datagrams is unknown.
+    /// Received: the kernel truncated the control data, so the size of the aggregated datagrams is unknown.
     ControlTruncated,
     /// Received: no payload.
     Empty,
-    /// Received on a raw socket: not a whole IPv4 header.
+    /// Received on a raw socket: incomplete IPv4 header.
     BadHeader,
-    /// Received: from an address that is none, or from port 0.
+    /// Received: invalid source address, or source port 0.
     BadSource,
     /// Lost in the kernel because the receive buffer was full.
     ReceiveQueue,
-    /// Thrown away in the kernel while a filter of ours is in force: for segments of other nodes, as a rule. The kernel does
-    /// not tell these from what there was no room for.
+    /// Dropped in the kernel while the segment filter is installed, usually because another node owns the segment. The
+    /// kernel does not distinguish these drops from receive buffer overflows.
     Filtered,
     /// Not sent: the send buffer stayed full.
     SendQueue,
@@ -29,9 +29,9 @@ pub enum Drop {
     TooLarge,
     /// Not sent: any other error of the system call.
     SendFailed,
-    /// The device handed over something that is not an IP packet with a consistent offload header.
+    /// The device delivered data that is not an IP packet with a consistent offload header.
     BadSuperPacket,
-    /// The device did not take the packet.
+    /// The device rejected the packet.
     DeviceRefused,
 }
 
@@ -74,7 +74,7 @@ impl Drop {
     }
 }
 
-/// A counter for each reason: plain integers of one worker.
+/// One worker's non-atomic counters, one per drop reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drops([u64; Drop::ALL.len()]);
 
@@ -91,12 +91,12 @@ impl Drops {
         self.0.iter().fold(0, |sum, number| sum.wrapping_add(*number))
     }
 
-    /// Every reason with its number, zeros included.
+    /// Iterates over all reasons and their counts, including zeros.
     pub fn iter(&self) -> impl Iterator<Item = (Drop, u64)> + '_ {
         Drop::ALL.iter().map(|&reason| (reason, self.get(reason)))
     }
 
-    /// Adds the numbers of another worker or socket.
+    /// Adds the counts of another worker or socket.
     pub fn merge(&mut self, other: &Drops) {
         for (reason, number) in other.iter() {
             self.count(reason, number);

@@ -1,19 +1,20 @@
-//! An outside and an inside made of memory, for tests of what lies between them.
+//! In-memory implementations of `Outside` and `Inside`, for datapath tests.
 //!
-//! A fake is a pair of queues: the test holds the `Hand`, the code under test the socket or the device. A hand can be
-//! cloned and may live on another thread.
+//! A fake is a pair of queues: the test holds a handle, and the code under test holds the socket or device. Handles can
+//! be cloned and used from other threads.
 
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::batch::Filled;
+use super::batch::SlotMeta;
 use super::{
-    Coalescer, Drops, InnerBatch, Inside, Kept, Offload, Outside, RecvBatch, Route, SendBatch, VirtioNetHdr,
+    Coalescer, Drops, InnerBatch, Inside, KeptSegments, Offload, Outside, RecvBatch, Route, SendBatch,
+    VirtioNetHdr,
 };
 
-/// A datagram with where it came from or goes to.
+/// A datagram with its source or destination.
 pub type Sent = (Route, Vec<u8>);
 
 #[derive(Debug)]
@@ -28,13 +29,13 @@ impl<I, O> Default for Queues<I, O> {
     }
 }
 
-type Shared<I, O> = Arc<Mutex<Queues<I, O>>>;
+type SharedQueues<I, O> = Arc<Mutex<Queues<I, O>>>;
 
-fn lock<I, O>(shared: &Shared<I, O>) -> MutexGuard<'_, Queues<I, O>> {
+fn lock<I, O>(shared: &SharedQueues<I, O>) -> MutexGuard<'_, Queues<I, O>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One aggregate: equal datagrams of one sender, the last may be shorter.
+/// Equal-sized datagrams from one sender. The last may be shorter.
 #[derive(Debug)]
 struct Aggregate {
     from: Route,
@@ -42,47 +43,47 @@ struct Aggregate {
     stride: usize,
 }
 
-/// A socket without a network.
+/// An in-memory socket.
 #[derive(Debug)]
 pub struct FakeOutside {
-    shared: Shared<Aggregate, Sent>,
-    kept: Arc<Mutex<Option<Kept>>>,
+    shared: SharedQueues<Aggregate, Sent>,
+    kept: Arc<Mutex<Option<KeptSegments>>>,
     drops: Drops,
 }
 
 /// The test's end of a `FakeOutside`.
 #[derive(Clone, Debug)]
-pub struct OutsideHand {
-    shared: Shared<Aggregate, Sent>,
-    kept: Arc<Mutex<Option<Kept>>>,
+pub struct OutsideHandle {
+    shared: SharedQueues<Aggregate, Sent>,
+    kept: Arc<Mutex<Option<KeptSegments>>>,
 }
 
 impl FakeOutside {
-    pub fn new() -> (FakeOutside, OutsideHand) {
-        let (shared, kept) = (Shared::default(), Arc::default());
-        let hand = OutsideHand { shared, kept };
-        let OutsideHand { shared, kept } = hand.clone();
-        (FakeOutside { shared, kept, drops: Drops::default() }, hand)
+    pub fn new() -> (FakeOutside, OutsideHandle) {
+        let (shared, kept) = (SharedQueues::default(), Arc::default());
+        let handle = OutsideHandle { shared, kept };
+        let OutsideHandle { shared, kept } = handle.clone();
+        (FakeOutside { shared, kept, drops: Drops::default() }, handle)
     }
 }
 
-impl OutsideHand {
-    /// Lets the code receive a datagram.
+impl OutsideHandle {
+    /// Queues a datagram for the code under test.
     pub fn deliver(&self, from: Route, datagram: &[u8]) {
         self.deliver_aggregate(from, datagram, 0);
     }
 
-    /// Lets the code receive datagrams of `stride` octets as one aggregate.
+    /// Queues datagrams of `stride` bytes as one aggregate.
     pub fn deliver_aggregate(&self, from: Route, octets: &[u8], stride: usize) {
         lock(&self.shared).to_code.push_back(Aggregate { from, octets: octets.to_vec(), stride });
     }
 
-    /// What the code has asked the kernel to keep, if anything.
-    pub fn kept(&self) -> Option<Kept> {
+    /// Returns the segment filter that the code under test installed, if any.
+    pub fn kept(&self) -> Option<KeptSegments> {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the code has sent since the last call.
+    /// Returns the datagrams sent since the last call.
     pub fn take(&self) -> Vec<Sent> {
         std::mem::take(&mut lock(&self.shared).from_code)
     }
@@ -98,7 +99,7 @@ impl Outside for FakeOutside {
             let room = batch.slot(slot);
             let fits = len.min(room.len());
             room[..fits].copy_from_slice(&octets[..fits]);
-            let filled = Filled { peer: from.peer, tos: from.tos, skip: 0, len, stride };
+            let filled = SlotMeta { peer: from.peer, tos: from.tos, skip: 0, len, stride };
             batch.accept(slot, filled, &mut self.drops);
         }
         Ok(batch.len())
@@ -111,7 +112,7 @@ impl Outside for FakeOutside {
         sent
     }
 
-    fn keep(&mut self, kept: &Kept, _marked: bool) -> io::Result<()> {
+    fn set_filter(&mut self, kept: &KeptSegments, _marked: bool) -> io::Result<()> {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(*kept);
         Ok(())
     }
@@ -125,42 +126,42 @@ impl Outside for FakeOutside {
     }
 }
 
-/// A device without a kernel.
+/// An in-memory TUN device.
 #[derive(Debug)]
 pub struct FakeInside {
-    shared: Shared<(VirtioNetHdr, Vec<u8>), (VirtioNetHdr, Vec<u8>)>,
+    shared: SharedQueues<(VirtioNetHdr, Vec<u8>), (VirtioNetHdr, Vec<u8>)>,
     offload: Offload,
     drops: Drops,
 }
 
 /// The test's end of a `FakeInside`.
 #[derive(Clone, Debug)]
-pub struct InsideHand(Shared<(VirtioNetHdr, Vec<u8>), (VirtioNetHdr, Vec<u8>)>);
+pub struct InsideHandle(SharedQueues<(VirtioNetHdr, Vec<u8>), (VirtioNetHdr, Vec<u8>)>);
 
 impl FakeInside {
-    pub fn new(offload: Offload) -> (FakeInside, InsideHand) {
-        let shared = Shared::default();
-        (FakeInside { shared: shared.clone(), offload, drops: Drops::default() }, InsideHand(shared))
+    pub fn new(offload: Offload) -> (FakeInside, InsideHandle) {
+        let shared = SharedQueues::default();
+        (FakeInside { shared: shared.clone(), offload, drops: Drops::default() }, InsideHandle(shared))
     }
 }
 
-impl InsideHand {
-    /// Lets the code read a packet.
+impl InsideHandle {
+    /// Queues a packet for the code under test.
     pub fn deliver(&self, packet: &[u8]) {
         self.deliver_super(VirtioNetHdr::default(), packet);
     }
 
-    /// Lets the code read a (super-)packet with its offload header.
+    /// Queues a (super-)packet with its offload header.
     pub fn deliver_super(&self, header: VirtioNetHdr, packet: &[u8]) {
         lock(&self.0).to_code.push_back((header, packet.to_vec()));
     }
 
-    /// What the code has written since the last call, super-packets as they were written.
+    /// Returns the packets written since the last call, without splitting super-packets.
     pub fn take_super(&self) -> Vec<(VirtioNetHdr, Vec<u8>)> {
         std::mem::take(&mut lock(&self.0).from_code)
     }
 
-    /// What the code has written since the last call, super-packets split up.
+    /// Returns the packets written since the last call, with super-packets split.
     ///
     /// # Panics
     /// If the code wrote a super-packet that cannot be split.
@@ -168,7 +169,7 @@ impl InsideHand {
         let mut packets = Vec::new();
         for (header, mut packet) in self.take_super() {
             let mut segments =
-                super::Segments::new(header, &mut packet).expect("a super-packet that was built here");
+                super::Segments::new(header, &mut packet).expect("the coalescer builds valid super-packets");
             while let Some(segment) = segments.next() {
                 packets.push(segment.to_vec());
             }

@@ -1,5 +1,5 @@
-//! What the kernel throws away before a socket: packets of segments that are served elsewhere, where every node is
-//! shown every packet.
+//! Kernel socket filter that drops packets of segments owned by other nodes, for setups in which every node receives
+//! every packet.
 //!
 //! ```text
 //!   protocol 50   SPI ──────────────────────────────────────────────┐
@@ -9,8 +9,8 @@
 //!                 SPIr = 0: hash of source address, port and SPIi ──┘
 //! ```
 //!
-//! Classic BPF, attached to the socket: it runs where the kernel has put fragments together, needs no right that the
-//! socket did not need, and is replaced as a whole when segments come and go. What is too short to be judged is dropped.
+//! The filter is classic BPF attached to the socket. It runs after IP reassembly, needs no additional capability, and
+//! is replaced as a whole when segment ownership changes. Packets too short to classify are dropped.
 
 use ipsec::spec::{IKE_AT_FLAGS, IKE_AT_SPI_R, IKE_FLAG_INITIATOR};
 use ipsec::types::Segment;
@@ -18,18 +18,18 @@ use socket2::SockFilter;
 
 use super::mmsg::Kind;
 
-/// The segments whose packets are kept.
+/// The set of segments whose packets pass the filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Kept([u32; 8]);
+pub struct KeptSegments([u32; 8]);
 
-impl Kept {
-    pub fn of(segments: impl Iterator<Item = Segment>) -> Kept {
-        let mut kept = Kept::default();
+impl KeptSegments {
+    pub fn of(segments: impl Iterator<Item = Segment>) -> KeptSegments {
+        let mut kept = KeptSegments::default();
         segments.for_each(|segment| kept.0[usize::from(segment.0 / 32)] |= 1 << (segment.0 % 32));
         kept
     }
 
-    pub fn holds(&self, segment: Segment) -> bool {
+    pub fn contains(&self, segment: Segment) -> bool {
         self.0[usize::from(segment.0 / 32)] & 1 << (segment.0 % 32) != 0
     }
 }
@@ -37,8 +37,8 @@ impl Kept {
 const UDP_HEADER: u32 = 8;
 const MARKER: u32 = 4;
 
-/// The program for a socket. `marked`: UDP 4500, where IKE stands behind a marker.
-pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &Kept) -> Vec<SockFilter> {
+/// Builds the program for a socket. `marked` is true for UDP 4500, where IKE follows the non-ESP marker.
+pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &KeptSegments) -> Vec<SockFilter> {
     let mut code = Program::default();
     match (kind, ipv6) {
         // A raw IPv4 socket sees the IP header, which may have options.
@@ -58,7 +58,7 @@ pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &Kept) -> Vec<
                     code.op(LOAD_BYTE, UDP_HEADER);
                     code.keep(kept);
                 });
-                code.land(ike);
+                code.resolve(ike);
             }
             code.ike(if marked { UDP_HEADER + MARKER } else { UDP_HEADER }, ipv6, kept);
         }
@@ -70,30 +70,31 @@ pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &Kept) -> Vec<
 struct Program(Vec<SockFilter>);
 
 /// A jump whose target is not known yet.
-struct Pending(usize);
+struct PendingJump(usize);
 
 impl Program {
     fn op(&mut self, code: u16, k: u32) {
         self.0.push(SockFilter::new(code, 0, 0, k));
     }
 
-    /// Where the comparison holds the program goes on at `land`, else with what `otherwise` writes, which must end it.
-    fn branch(&mut self, comparison: u16, k: u32, otherwise: impl FnOnce(&mut Program)) -> Pending {
-        // Conditional jumps reach 255 instructions, plain ones any.
+    /// Emits a branch. If the comparison is true, execution continues at `resolve`; otherwise it runs the code emitted
+    /// by `otherwise`, which must end the program.
+    fn branch(&mut self, comparison: u16, k: u32, otherwise: impl FnOnce(&mut Program)) -> PendingJump {
+        // Conditional jumps reach 255 instructions; unconditional jumps have no limit.
         self.0.push(SockFilter::new(comparison, 0, 1, k));
         let jump = self.0.len();
         self.op(JUMP, 0);
         otherwise(self);
-        Pending(jump)
+        PendingJump(jump)
     }
 
-    fn land(&mut self, Pending(jump): Pending) {
+    fn resolve(&mut self, PendingJump(jump): PendingJump) {
         let over = self.0.len() - jump - 1;
         self.0[jump] = SockFilter::new(JUMP, 0, 0, over as u32);
     }
 
-    /// An IKE message whose header is at octet `at` (RFC 7296, 3.1).
-    fn ike(&mut self, at: u32, ipv6: bool, kept: &Kept) {
+    /// Emits the code for an IKE message whose header is at offset `at` (RFC 7296, 3.1).
+    fn ike(&mut self, at: u32, ipv6: bool, kept: &KeptSegments) {
         self.op(LOAD_BYTE, at + IKE_AT_FLAGS as u32);
         self.op(AND, u32::from(IKE_FLAG_INITIATOR));
         // The peer is the responder of this IKE SA: our SPI is the initiator's.
@@ -101,7 +102,7 @@ impl Program {
             code.op(LOAD_BYTE, at);
             code.keep(kept);
         });
-        self.land(from_initiator);
+        self.resolve(from_initiator);
         let spi_r = at + IKE_AT_SPI_R as u32;
         for half in [spi_r, spi_r + 4] {
             self.op(LOAD_WORD, half);
@@ -109,13 +110,13 @@ impl Program {
                 code.op(LOAD_BYTE, spi_r);
                 code.keep(kept);
             });
-            self.land(zero);
+            self.resolve(zero);
         }
         self.hash(at, ipv6);
         self.keep(kept);
     }
 
-    /// `Segment::of_initiator`.
+    /// Emits the equivalent of `Segment::of_initiator`.
     fn hash(&mut self, at: u32, ipv6: bool) {
         let source = if ipv6 {
             NETWORK_HEADER + 8..NETWORK_HEADER + 24
@@ -146,19 +147,19 @@ impl Program {
         self.op(AND, 0xff);
     }
 
-    /// Ends the program: keeps the packet where the segment in A is kept.
-    fn keep(&mut self, kept: &Kept) {
+    /// Ends the program: accepts the packet if the segment in A is in `kept`.
+    fn keep(&mut self, kept: &KeptSegments) {
         const SEGMENT: u32 = 0;
         self.op(STORE, SEGMENT);
         self.op(AND, 31);
         self.op(A_TO_X, 0);
         self.op(LOAD_STORED, SEGMENT);
         self.op(SHIFT_RIGHT, 5);
-        // For each word of the set: a comparison, and what to do with it.
+        // Emit one comparison and jump for each word of the set.
         let words = kept.0.len();
         for (word, _) in kept.0.iter().enumerate() {
             let after = words - 1 - word;
-            // Over the comparisons that follow, the drop, and the loads (two each) of the words before.
+            // Skip the remaining comparisons, the drop, and the loads (two instructions each) of the preceding words.
             self.0.push(SockFilter::new(JUMP_EQUAL, (after + 1 + 2 * word) as u8, 0, word as u32));
         }
         self.op(RETURN, 0);
@@ -174,7 +175,7 @@ impl Program {
     }
 }
 
-/// Loads from here are counted from the network header (SKF_NET_OFF).
+/// Base offset for loads relative to the network header (SKF_NET_OFF).
 const NETWORK_HEADER: u32 = libc::SKF_NET_OFF as u32;
 
 const LOAD: u16 = (libc::BPF_LD | libc::BPF_IMM) as u16;

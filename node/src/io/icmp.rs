@@ -1,6 +1,6 @@
-//! What routers say to a service address about packets of ours: a raw ICMP socket that hears "too big" and nothing else.
+//! Raw ICMP socket that receives only "packet too big" errors sent to a service address.
 //!
-//! The kernel hears it too, and cuts what it sends by itself; that helps only the node at which the message arrived.
+//! The kernel also processes these errors and fragments accordingly, but only on the node that received them.
 
 use std::io::{self, Read};
 use std::mem;
@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
-/// The longest message that is looked at: what routers quote is at most 1,280 octets, and the headers are all we need.
+/// Maximum message size that is read. Routers quote at most 1,280 bytes, and only the headers are needed.
 pub const MESSAGE_LEN_MAX: usize = 1_500;
 
 /// linux/icmp.h, linux/icmpv6.h: a set bit blocks a type.
@@ -19,7 +19,7 @@ const FILTER: libc::c_int = 1;
 const DESTINATION_UNREACHABLE: u32 = 3;
 const PACKET_TOO_BIG: u32 = 2;
 
-/// Hears "too big" of one family at one address.
+/// Receives "packet too big" errors for one local address.
 #[derive(Debug)]
 pub struct IcmpSocket {
     socket: AsyncFd<Socket>,
@@ -37,19 +37,19 @@ impl IcmpSocket {
         if ipv6 {
             let mut blocked = [u32::MAX; 8];
             blocked[0] &= !(1 << PACKET_TOO_BIG);
-            set(&socket, libc::IPPROTO_ICMPV6, &blocked)?;
+            set_icmp_filter(&socket, libc::IPPROTO_ICMPV6, &blocked)?;
             socket.set_freebind_v6(true)?;
         } else {
-            set(&socket, SOL_RAW, &!(1u32 << DESTINATION_UNREACHABLE))?;
+            set_icmp_filter(&socket, SOL_RAW, &!(1u32 << DESTINATION_UNREACHABLE))?;
             socket.set_freebind_v4(true)?;
         }
         socket.bind(&address.into())?;
-        // SAFETY: the socket owns its descriptor, which stays open and the same until the `AsyncFd` is dropped.
+        // SAFETY: the socket owns its descriptor, which stays open and unchanged until the `AsyncFd` is dropped.
         let socket = unsafe { AsyncFd::register(socket) }?;
         Ok(IcmpSocket { socket, ipv6 })
     }
 
-    /// Waits for a message; what of `buffer` it fills, from the ICMP header on.
+    /// Waits for a message and returns the part of `buffer` that holds it, starting at the ICMP header.
     pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
         let len = loop {
             let mut ready = self.socket.readable().await?;
@@ -58,14 +58,14 @@ impl IcmpSocket {
             }
         };
         let message = &buffer[..len];
-        // A raw IPv4 socket gives the IP header as well.
+        // A raw IPv4 socket also returns the IP header.
         let header =
             if self.ipv6 { 0 } else { usize::from(message.first().map_or(0, |first| first & 15)) * 4 };
         Ok(message.get(header..).unwrap_or_default())
     }
 }
 
-fn set<T>(socket: &Socket, level: libc::c_int, value: &T) -> io::Result<()> {
+fn set_icmp_filter<T>(socket: &Socket, level: libc::c_int, value: &T) -> io::Result<()> {
     let len = mem::size_of::<T>() as libc::socklen_t;
     // SAFETY: the pointer and the length describe `value`, which lives until the call returns; the kernel only reads it.
     let result =

@@ -9,26 +9,29 @@ use tokio::task::JoinHandle;
 
 /// A subscription to rtnetlink notifications.
 pub struct LinkWatch {
-    news: BoxStream<'static, ()>,
+    notifications: BoxStream<'static, ()>,
     connection: JoinHandle<()>,
 }
 
 impl LinkWatch {
-    /// To be called in a tokio runtime; watches the network namespace of the calling thread.
+    /// Watches the network namespace of the calling thread. Requires a tokio runtime.
     pub fn open() -> io::Result<LinkWatch> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route, Link};
         let (connection, _, messages) =
             new_multicast_connection(&[Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route])?;
-        Ok(LinkWatch { news: messages.map(drop).fuse().boxed(), connection: tokio::spawn(connection) })
+        Ok(LinkWatch {
+            notifications: messages.map(drop).fuse().boxed(),
+            connection: tokio::spawn(connection),
+        })
     }
 
     /// Waits for a notification and discards those queued behind it. Never returns once the subscription has ended, so
     /// the caller must also poll.
-    pub async fn news(&mut self) {
-        if self.news.next().await.is_none() {
+    pub async fn changed(&mut self) {
+        if self.notifications.next().await.is_none() {
             std::future::pending::<()>().await;
         }
-        while self.news.next().now_or_never().flatten().is_some() {}
+        while self.notifications.next().now_or_never().flatten().is_some() {}
     }
 }
 

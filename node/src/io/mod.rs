@@ -1,13 +1,13 @@
-//! The outside world of a worker thread: datagrams on one side, inner packets on the other, both in batches.
+//! Batched packet I/O for worker threads: outer datagrams on one side, inner packets on the other.
 //!
 //! ```text
 //!   client --- UDP 4500, protocol 50 ---> [Outside] RecvBatch -> open in place -> Coalescer -> [Inside] TUN
 //!   client <-- UDP 4500, protocol 50 ---- [Outside] SendBatch <- seal <- Segments <- InnerBatch <- [Inside] TUN
 //! ```
 //!
-//! Two traits with Linux versions (`udp`, `raw`, `tun`) and memory versions (`fake`). The batches own all memory and
-//! are reused, so nothing is allocated per call. What cannot be used is dropped and counted by reason (`Drops`).
-//! This folder is the only place of the project with `unsafe`; each block says why it holds.
+//! The two traits have Linux implementations (`udp`, `raw`, `tun`) and in-memory ones (`fake`). Batches own all buffers
+//! and are reused, so calls do not allocate. Unusable packets are dropped and counted by reason (`Drops`). All `unsafe`
+//! code of the product is in this module; each block states why it is sound.
 #![allow(unsafe_code)] // system calls: recvmmsg, sendmmsg, ioctl, epoll and clock_gettime have no safe wrapper in std
 
 pub mod batch;
@@ -33,7 +33,7 @@ use std::os::fd::BorrowedFd;
 
 pub use batch::{Datagram, InnerBatch, RecvBatch, Route, SendBatch};
 pub use drops::{Drop, Drops};
-pub use filter::Kept;
+pub use filter::KeptSegments;
 pub use linkwatch::LinkWatch;
 pub use offload::{Coalescer, Malformed, Offload, Segments, VirtioNetHdr};
 pub use poll::{Poller, Waker};
@@ -42,43 +42,44 @@ pub use socket::OpenError;
 pub use tun::{TunDevice, TunOptions};
 pub use udp::{UdpHandle, UdpSocket};
 
-/// A socket towards the clients: UDP at one port, or protocol 50, of one address family.
+/// A client-facing socket of one address family: UDP on one port, or IP protocol 50.
 pub trait Outside: Send {
-    /// Replaces what is in `batch` by what waits in the socket; the number of datagrams, 0 if nothing waits.
-    /// Never blocks. An error means that the socket is of no further use.
+    /// Replaces the contents of `batch` with pending datagrams and returns their number, 0 if there are none. Never
+    /// blocks. An error means that the socket is no longer usable.
     fn receive(&mut self, batch: &mut RecvBatch) -> io::Result<usize>;
 
-    /// Sends the whole batch and empties it; the number of datagrams that the kernel took. The others are counted
-    /// in `drops`. Waits at most a few milliseconds for room in the send buffer.
+    /// Sends and empties the batch, and returns the number of datagrams that the kernel accepted. The rest are counted
+    /// in `drops`. Waits at most a few milliseconds for space in the send buffer.
     fn send(&mut self, batch: &mut SendBatch) -> usize;
 
-    /// Lets the kernel throw away what belongs to other segments. `marked`: IKE stands behind a marker here.
-    fn keep(&mut self, kept: &Kept, marked: bool) -> io::Result<()>;
+    /// Installs a kernel filter that drops packets of all other segments. `marked` is true if IKE messages on this
+    /// socket follow a non-ESP marker.
+    fn set_filter(&mut self, kept: &KeptSegments, marked: bool) -> io::Result<()>;
 
-    /// What was dropped since the start.
+    /// Returns the drop counters since the socket was opened.
     fn drops(&self) -> &Drops;
 
-    /// What to wait on until `receive` has something; `None` for a fake.
+    /// Returns the descriptor to poll for readability; `None` for a fake.
     fn fd(&self) -> Option<BorrowedFd<'_>>;
 }
 
-/// The device towards the protected network.
+/// The device facing the protected network.
 pub trait Inside: Send {
-    /// Replaces what is in `batch` by what waits in the device; the number of (super-)packets, 0 if nothing waits.
-    /// Never blocks. An error means that the device is gone.
+    /// Replaces the contents of `batch` with pending (super-)packets and returns their number, 0 if there are none.
+    /// Never blocks. An error means that the device was removed.
     fn receive(&mut self, batch: &mut InnerBatch) -> io::Result<usize>;
 
-    /// Writes all packets of the coalescer, which are ranges of `arena`, and empties it; the number of packets
-    /// (before coalescing) that the kernel took. The others are counted in `drops`.
+    /// Writes and empties the coalescer, whose packets are ranges of `arena`. Returns the number of packets (before
+    /// coalescing) that the kernel accepted. The rest are counted in `drops`.
     fn send(&mut self, arena: &mut [u8], packets: &mut Coalescer) -> usize;
 
-    /// What the device can take in one write.
+    /// Returns the offloads that the device supports for writes.
     fn offload(&self) -> Offload;
 
-    /// What was dropped since the start.
+    /// Returns the drop counters since the device was opened.
     fn drops(&self) -> &Drops;
 
-    /// What to wait on until `receive` has something; `None` for a fake.
+    /// Returns the descriptor to poll for readability; `None` for a fake.
     fn fd(&self) -> Option<BorrowedFd<'_>>;
 }
 

@@ -1,6 +1,6 @@
-//! Links, addresses and routes of this host, over rtnetlink. What `steering` wants, in its own words.
+//! The rtnetlink operations that `steering` needs on this host's links, addresses and routes.
 //!
-//! Every route that pontoon adds carries `ROUTE_PROTOCOL`, so that a later start finds what an earlier one left behind.
+//! Every route that pontoon adds carries `ROUTE_PROTOCOL`, so that a restarted daemon can find stale routes.
 
 use std::fmt;
 use std::future;
@@ -23,11 +23,11 @@ use tokio::time::Instant;
 /// Marks the routes that pontoon adds. Not assigned in linux/rtnetlink.h or in iproute2's rt_protos.
 pub const ROUTE_PROTOCOL: u8 = 213;
 
-/// How long an address may take until it is in use, and how often it is looked at.
-const IN_USE_WITHIN: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_micros(200);
+/// Timeout and poll interval for a new address to become usable.
+const ADDRESS_READY_TIMEOUT: Duration = Duration::from_secs(1);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// A connection to the kernel of the network namespace in which it was opened.
+/// An rtnetlink connection, bound to the network namespace in which it was opened.
 pub struct Netlink {
     handle: Handle,
     connection: JoinHandle<()>,
@@ -41,7 +41,7 @@ pub struct Link {
     /// `None` for a device without Ethernet addresses, such as a TUN.
     pub mac: Option<[u8; 6]>,
     pub up: bool,
-    /// The cable is in, and somebody is at its other end.
+    /// True if the link has carrier (IFF_LOWER_UP).
     pub carrier: bool,
     pub mtu: u32,
 }
@@ -56,7 +56,7 @@ pub struct Address {
     pub tentative: bool,
 }
 
-/// A route in the main table. Of two to one network the lower metric counts.
+/// A route in the main table. Among routes to the same network, the lowest metric wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Route {
     pub to: Network,
@@ -66,11 +66,11 @@ pub struct Route {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Via {
-    /// Straight out of the device with this index.
+    /// Directly through the device with this index.
     Link(u32),
     /// To a router on the device with this index. Only read, never added.
     Gateway(u32),
-    /// Dropped without a word.
+    /// Silently discarded.
     Blackhole,
 }
 
@@ -85,36 +85,36 @@ pub struct RouteEntry {
 /// A request that the kernel refused.
 #[derive(Debug)]
 pub struct NetlinkError {
-    pub doing: String,
+    pub operation: String,
     pub source: io::Error,
 }
 
 impl Netlink {
-    /// To be called in a tokio runtime; works in the network namespace of the calling thread.
+    /// Connects in the network namespace of the calling thread. Requires a tokio runtime.
     pub fn open() -> Result<Netlink, NetlinkError> {
         let (connection, handle, _) = rtnetlink::new_connection()
-            .map_err(|source| NetlinkError { doing: "open a netlink socket".into(), source })?;
+            .map_err(|source| NetlinkError { operation: "open a netlink socket".into(), source })?;
         Ok(Netlink { handle, connection: tokio::spawn(connection) })
     }
 
-    /// The device of that name, if there is one.
+    /// Returns the named device, if it exists.
     pub async fn link(&self, name: &str) -> Result<Option<Link>, NetlinkError> {
         let found = self.handle.link().get().match_name(name.to_owned()).execute().try_next().await;
         match found {
             Ok(message) => Ok(message.map(read_link)),
             Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(None),
-            Err(error) => Err(refused(format!("look up the device {name}"), error)),
+            Err(error) => Err(request_error(format!("look up the device {name}"), error)),
         }
     }
 
-    /// The MTU of the device with that number, in octets.
+    /// Returns the MTU in bytes of the device with this index.
     pub async fn mtu(&self, link: u32) -> Result<u32, NetlinkError> {
         let found = self.handle.link().get().match_index(link).execute().try_next().await;
-        let found = found.map_err(|error| refused(format!("look up device {link}"), error))?;
+        let found = found.map_err(|error| request_error(format!("look up device {link}"), error))?;
         Ok(found.map_or(0, |message| read_link(message).mtu))
     }
 
-    /// Sets the MTU in octets and takes the device up.
+    /// Sets the MTU in bytes and brings the device up.
     pub async fn set_up(&self, link: u32, mtu: u32) -> Result<(), NetlinkError> {
         let message = LinkUnspec::new_with_index(link).mtu(mtu).up().build();
         self.handle
@@ -122,10 +122,10 @@ impl Netlink {
             .set(message)
             .execute()
             .await
-            .map_err(|error| refused(format!("take device {link} up with MTU {mtu}"), error))
+            .map_err(|error| request_error(format!("bring device {link} up with MTU {mtu}"), error))
     }
 
-    /// Every address of every device.
+    /// Returns the addresses of all devices.
     pub async fn addresses(&self) -> Result<Vec<Address>, NetlinkError> {
         let messages: Vec<AddressMessage> = self
             .handle
@@ -134,38 +134,38 @@ impl Netlink {
             .execute()
             .try_collect()
             .await
-            .map_err(|error| refused("list the addresses".into(), error))?;
+            .map_err(|error| request_error("list the addresses".into(), error))?;
         Ok(messages.iter().filter_map(read_address).collect())
     }
 
-    /// Adds the address as a host address, without duplicate address detection, and waits until it is in use.
+    /// Adds a host address without duplicate address detection and waits until it is usable.
     pub async fn add_host_address(&self, link: u32, ip: IpAddr) -> Result<(), NetlinkError> {
         let mut request = self.handle.address().add(link, ip, host_prefix(ip)).replace();
         if ip.is_ipv6() {
             request.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
-        request.execute().await.map_err(|error| refused(format!("add the address {ip}"), error))?;
-        if ip.is_ipv6() { self.until_local(ip).await } else { Ok(()) }
+        request.execute().await.map_err(|error| request_error(format!("add the address {ip}"), error))?;
+        if ip.is_ipv6() { self.wait_until_local(ip).await } else { Ok(()) }
     }
 
-    /// Linux makes the route by which an IPv6 address is its own from a work queue (`addrconf_dad_work`), also without
-    /// duplicate address detection: a moment after the address was acknowledged. Packets for it are turned away until
-    /// then, and no message tells of that moment.
-    async fn until_local(&self, ip: IpAddr) -> Result<(), NetlinkError> {
-        let deadline = Instant::now() + IN_USE_WITHIN;
+    /// Waits until the local route for `ip` exists. Linux installs it for IPv6 from a work queue (`addrconf_dad_work`)
+    /// shortly after acknowledging the address, even without duplicate address detection. Until then packets to the
+    /// address are rejected, and no notification signals the change.
+    async fn wait_until_local(&self, ip: IpAddr) -> Result<(), NetlinkError> {
+        let deadline = Instant::now() + ADDRESS_READY_TIMEOUT;
         loop {
             if self.is_local(ip).await? {
                 return Ok(());
             }
             if Instant::now() >= deadline {
                 let source = io::ErrorKind::TimedOut.into();
-                return Err(NetlinkError { doing: format!("take the address {ip} into use"), source });
+                return Err(NetlinkError { operation: format!("activate the address {ip}"), source });
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 
-    /// Whether packets for `ip` end in this host.
+    /// Returns true if packets to `ip` are delivered locally.
     async fn is_local(&self, ip: IpAddr) -> Result<bool, NetlinkError> {
         let message = match ip {
             IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(ip, 32).build(),
@@ -174,18 +174,18 @@ impl Netlink {
         match self.handle.route().get(message).execute().try_next().await {
             Ok(found) => Ok(found.is_some_and(|route| route.header.kind == RouteType::Local)),
             Err(error) if matches!(errno(&error), Some(libc::ENETUNREACH | libc::EHOSTUNREACH)) => Ok(false),
-            Err(error) => Err(refused(format!("look up the way to {ip}"), error)),
+            Err(error) => Err(request_error(format!("look up the route to {ip}"), error)),
         }
     }
 
-    /// Removes a host address; one that is gone already is fine.
+    /// Removes a host address. Succeeds if the address does not exist.
     pub async fn remove_host_address(&self, link: u32, ip: IpAddr) -> Result<(), NetlinkError> {
         let message = self.handle.address().add(link, ip, host_prefix(ip)).message_mut().clone();
-        gone_is_fine(self.handle.address().del(message).execute().await)
-            .map_err(|error| refused(format!("remove the address {ip}"), error))
+        ignore_not_found(self.handle.address().del(message).execute().await)
+            .map_err(|error| request_error(format!("remove the address {ip}"), error))
     }
 
-    /// The unicast and blackhole routes of the main table, of both families, for which `wanted` is true.
+    /// Returns the IPv4 and IPv6 unicast and blackhole routes of the main table that satisfy `wanted`.
     pub async fn routes(
         &self,
         wanted: impl Fn(&RouteEntry) -> bool,
@@ -202,7 +202,7 @@ impl Netlink {
                 future::ready(Ok(()))
             };
             let dump = self.handle.route().get(request).execute().try_for_each(collect);
-            dump.await.map_err(|error| refused("list the routes".into(), error))?;
+            dump.await.map_err(|error| request_error("list the routes".into(), error))?;
         }
         Ok(routes)
     }
@@ -211,14 +211,14 @@ impl Netlink {
     pub async fn add_route(&self, route: Route, replace: bool) -> Result<(), NetlinkError> {
         let request = self.handle.route().add(write_route(RouteEntry { route, protocol: ROUTE_PROTOCOL }));
         let request = if replace { request.replace() } else { request };
-        let doing = || format!("add a route to {} with metric {}", route.to, route.metric);
-        request.execute().await.map_err(|error| refused(doing(), error))
+        let operation = || format!("add a route to {} with metric {}", route.to, route.metric);
+        request.execute().await.map_err(|error| request_error(operation(), error))
     }
 
-    /// Removes a route; one that is gone already is fine.
+    /// Removes a route. Succeeds if the route does not exist.
     pub async fn remove_route(&self, entry: RouteEntry) -> Result<(), NetlinkError> {
-        gone_is_fine(self.handle.route().del(write_route(entry)).execute().await)
-            .map_err(|error| refused(format!("remove the route to {}", entry.route.to), error))
+        ignore_not_found(self.handle.route().del(write_route(entry)).execute().await)
+            .map_err(|error| request_error(format!("remove the route to {}", entry.route.to), error))
     }
 }
 
@@ -236,7 +236,7 @@ impl fmt::Debug for Netlink {
 
 impl fmt::Display for NetlinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.doing, self.source)
+        write!(f, "cannot {}: {}", self.operation, self.source)
     }
 }
 
@@ -345,7 +345,7 @@ fn host_prefix(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
-fn gone_is_fine(result: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
+fn ignore_not_found(result: Result<(), rtnetlink::Error>) -> Result<(), rtnetlink::Error> {
     match result {
         Err(error) if matches!(errno(&error), Some(libc::ESRCH | libc::EADDRNOTAVAIL | libc::ENODEV)) => {
             Ok(())
@@ -361,12 +361,12 @@ fn errno(error: &rtnetlink::Error) -> Option<i32> {
     }
 }
 
-fn refused(doing: String, error: rtnetlink::Error) -> NetlinkError {
+fn request_error(operation: String, error: rtnetlink::Error) -> NetlinkError {
     let source = match errno(&error) {
         Some(errno) => io::Error::from_raw_os_error(errno),
         None => io::Error::other(error.to_string()),
     };
-    NetlinkError { doing, source }
+    NetlinkError { operation, source }
 }
 
 #[cfg(test)]
@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_survive_the_way_to_the_kernel_and_back() {
+    fn route_round_trips_through_netlink_message() {
         for (to, via) in [
             ("10.99.0.0/16", Via::Link(7)),
             ("10.99.0.0/16", Via::Blackhole),

@@ -1,12 +1,13 @@
-//! A table of our own in the kernel's packet filter, over netlink (nf_tables), without the `nft` program.
+//! Manages pontoon's own nf_tables table over netlink, without the `nft` program.
 //!
 //! ```text
-//!   Table ── commit([Set, Chain, Rule, Put, Take, Clear ...]) ──> the kernel takes all of it, or nothing
+//!   Table ── commit([Set, Chain, Rule, Put, Take, Clear ...]) ──> the kernel applies all changes or none
 //! ```
 //!
 //! A table from `create` belongs to its socket (`flags owner`, Linux 5.12): other programs cannot change it, and it is
-//! removed when the process ends. A table from `persistent` has no owner and outlives the process. Only what steering needs is here: sets and maps with keys and values of a fixed length,
-//! rules of a few expressions over one register. Messages and attributes are those of linux/netfilter/nf_tables.h.
+//! removed when the process ends. A table from `persistent` has no owner and outlives the process. Only the subset that
+//! steering needs is implemented: sets and maps with fixed-length keys and values, and rules of a few expressions over
+//! one register. Messages and attributes follow linux/netfilter/nf_tables.h.
 
 mod persistent;
 
@@ -16,17 +17,17 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// What a key is.
+/// The key type of a set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
-    /// In the order of this machine.
+    /// A 32-bit number in host byte order.
     Number,
     Ipv4,
     Ipv6,
 }
 
 impl Key {
-    /// The type, by which `nft` shows it, and the length.
+    /// Returns the data type that `nft` uses to display the key, and the key length.
     fn kind(self) -> (u32, u32) {
         match self {
             Key::Number => (TYPE_MARK, NUMBER_LEN),
@@ -38,23 +39,23 @@ impl Key {
 
 const NUMBER_LEN: u32 = 4;
 
-/// How long the kernel may take for one commit.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for the kernel's reply to a commit.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Octets of one commit, which is one datagram; longer ones are split.
+/// Maximum size in bytes of a commit, which is one datagram. Larger commits are split.
 const COMMIT_LEN_MAX: usize = 128 * 1_024;
 
-/// One change.
+/// A change to a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A set of keys, or with `maps` a map from keys to numbers. `intervals`: keys come in pairs, a start and an end.
+    /// A set of keys or, with `maps`, a map from keys to numbers. With `intervals`, keys are start and end pairs.
     Set {
         name: &'static str,
         key: Key,
         maps: bool,
         intervals: bool,
     },
-    /// A base chain. It accepts what no rule drops.
+    /// A base chain with policy accept.
     Chain {
         name: &'static str,
         hook: Hook,
@@ -71,16 +72,16 @@ pub enum Change {
         set: &'static str,
         elements: Vec<Element>,
     },
-    /// Takes out all elements.
+    /// Removes all elements.
     Clear {
         set: &'static str,
     },
 }
 
-/// Where a chain sees packets.
+/// The netfilter hook of a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// Before connection tracking and everything else but defragmentation.
+    /// After defragmentation, before connection tracking and all other processing.
     Prerouting,
     Forward,
     /// Locally generated packets, after destination NAT.
@@ -91,37 +92,37 @@ pub enum Hook {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Element {
     pub key: Vec<u8>,
-    /// For a map.
+    /// The value, for a map.
     pub number: Option<u32>,
-    /// The first key behind an interval.
+    /// True for the first key past the end of an interval.
     pub is_end: bool,
 }
 
-/// One step of a rule. Each works on the same register; a comparison or lookup that fails ends the rule.
+/// One step of a rule. All steps use the same register; a failed comparison or lookup ends the rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expression {
-    /// Loads what the kernel knows of the packet (`NFT_META_...`).
+    /// Loads packet metadata (`NFT_META_...`).
     Meta(u32),
     /// Sets the packet's type (`PACKET_HOST`).
     SetPacketType(u32),
-    /// Loads octets of the network header and what follows.
+    /// Loads bytes at an offset from the network header.
     Network {
         at: u32,
         len: u32,
     },
-    /// Loads octets of the transport header.
+    /// Loads bytes at an offset from the transport header.
     Transport {
         at: u32,
         len: u32,
     },
-    /// Loads how the destination is routed (`RTN_LOCAL`, ...).
+    /// Loads the route type of the destination (`RTN_LOCAL`, ...).
     DestinationType,
     Is(Vec<u8>),
     IsNot(Vec<u8>),
     Load(Vec<u8>),
     In(&'static str),
-    /// Puts the number that the map has for the register into the register. It goes by way of the packet's priority,
-    /// which is set anew when the packet is forwarded: `nft` aborts when it lists a rule that looks up what was looked up.
+    /// Replaces the register with the map's value for it. The value passes through the packet's priority, which is
+    /// reset on forwarding, because `nft` aborts when it lists a rule with one lookup feeding another.
     Map(&'static str),
     Accept,
     Drop,
@@ -145,8 +146,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// Makes the table, for IPv4 and IPv6. Needs CAP_NET_ADMIN in the network namespace of the calling thread. Another
-    /// process's table of that name is an error (EPERM).
+    /// Creates the table for IPv4 and IPv6. Needs CAP_NET_ADMIN in the network namespace of the calling thread. Fails
+    /// with EPERM if another process owns a table of that name.
     pub fn create(name: &str) -> io::Result<Table> {
         let mut table = Table::connect(name)?;
         let make = message(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, |body| {
@@ -163,12 +164,12 @@ impl Table {
             Type::RAW,
             Some(Protocol::from(libc::NETLINK_NETFILTER)),
         )?;
-        socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.set_send_buffer_size(4 * COMMIT_LEN_MAX)?;
         Ok(Table { socket, name: name.to_owned(), sequence: 0 })
     }
 
-    /// Makes all changes at once, or none; very many elements in several parts.
+    /// Applies the changes atomically. A commit larger than `COMMIT_LEN_MAX` is split into several transactions.
     pub fn commit(&mut self, changes: &[Change]) -> io::Result<()> {
         let mut part = Vec::new();
         let mut len = 0;
@@ -249,7 +250,7 @@ impl Table {
         }
     }
 
-    /// One transaction: begin, the messages, end. The last message is acknowledged when the kernel has done all.
+    /// Sends one transaction. The kernel acknowledges the last message after applying all of them.
     fn send(&mut self, messages: Vec<Vec<u8>>) -> io::Result<()> {
         if messages.is_empty() {
             return Ok(());
@@ -258,14 +259,14 @@ impl Table {
         messages.iter().for_each(|message| batch.extend(message));
         batch.extend(frame(libc::NFNL_MSG_BATCH_END));
         let first = self.sequence.wrapping_add(1);
-        let last = self.number(&mut batch);
+        let last = self.assign_sequence_numbers(&mut batch);
         self.socket.send(&batch)?;
         let mut refused = None;
         let mut answer = vec![0; 64 * 1_024];
         loop {
             let len = self.socket.read(&mut answer)?;
             for (sequence, error) in errors(&answer[..len]) {
-                // What an earlier commit that timed out is still told is not ours.
+                // Ignore late replies to an earlier commit that timed out.
                 if sequence.wrapping_sub(first) > last.wrapping_sub(first) {
                     continue;
                 }
@@ -280,8 +281,8 @@ impl Table {
         }
     }
 
-    /// Numbers the messages and asks for the acknowledgement of the last one that is a change; its number.
-    fn number(&mut self, batch: &mut [u8]) -> u32 {
+    /// Assigns sequence numbers, requests an acknowledgement for the last change, and returns that change's number.
+    fn assign_sequence_numbers(&mut self, batch: &mut [u8]) -> u32 {
         let (mut at, mut last) = (0, None);
         while let Some(len) = word(batch, at).map(|len| len as usize).filter(|len| *len >= HEADER_LEN) {
             self.sequence = self.sequence.wrapping_add(1);
@@ -386,7 +387,7 @@ impl Expression {
     }
 }
 
-/// Elements in one message, whose list may have 64 KiB.
+/// Maximum number of elements per message, whose element list is limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
 fn list(body: &mut Body, table: &str, set: &str, elements: &[Element]) {
@@ -423,7 +424,7 @@ fn message(kind: libc::c_int, flags: u16, fill: impl FnOnce(&mut Body)) -> Vec<u
     body.0
 }
 
-/// The begin or the end of a batch.
+/// Builds a batch begin or batch end message.
 fn frame(kind: libc::c_int) -> Vec<u8> {
     let mut message = Vec::with_capacity(HEADER_LEN);
     message.extend((HEADER_LEN as u32).to_ne_bytes());
@@ -436,7 +437,7 @@ fn frame(kind: libc::c_int) -> Vec<u8> {
     message
 }
 
-/// The sequence numbers that are answered, with zero or a negative errno.
+/// Returns the acknowledged sequence numbers, each with zero or a negative errno.
 fn errors(mut octets: &[u8]) -> Vec<(u32, i32)> {
     let mut found = Vec::new();
     while let Some(len) = word(octets, 0).map(|len| len as usize).filter(|len| *len >= 16) {
@@ -486,16 +487,16 @@ impl Body {
 const NLM_F_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const NLM_F_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
-/// The one register of rules, 16 octets (NFT_REG_1), and that of verdicts.
+/// The single 16-byte data register (NFT_REG_1) and the verdict register.
 const REGISTER: u32 = libc::NFT_REG_1 as u32;
 const REGISTER_VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
 
-/// The kernel stores these types, `nft` shows keys and values by them.
+/// Data types that the kernel only stores; `nft` uses them to display keys and values.
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_MARK: u32 = 19;
 
-// linux/netfilter/nf_tables.h, as far as the libc crate does not have it.
+// Constants from linux/netfilter/nf_tables.h that the libc crate lacks.
 const TABLE_NAME: u16 = 1;
 const TABLE_FLAGS: u16 = 2;
 const TABLE_F_OWNER: u32 = 2;

@@ -1,7 +1,7 @@
-//! A packet socket on one device: Ethernet frames of one kind, for answering ARP and neighbour discovery, and for tests
-//! of reception.
+//! A packet socket for one kind of Ethernet frame on one device, used to answer ARP and neighbour discovery and to test
+//! reception.
 //!
-//! The kernel filters: the socket wakes only for ARP, or only for neighbour discovery. packet(7).
+//! A kernel filter ensures that the socket wakes only for the selected kind of frame. See packet(7).
 
 use std::io::{self, Read, Write};
 use std::mem;
@@ -10,10 +10,10 @@ use std::os::fd::AsRawFd;
 use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
-/// The longest frame that we read; both kinds are far shorter.
+/// Maximum frame length that is read. ARP and neighbour discovery frames are much shorter.
 pub const FRAME_LEN_MAX: usize = 1_514;
 
-/// Which frames a socket receives.
+/// The kind of frame that a socket receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Frames {
     Arp,
@@ -24,7 +24,7 @@ pub enum Frames {
     Test6,
 }
 
-/// For experiments (RFC 3692, 2.1): no host has a use for it.
+/// An IP protocol number reserved for experiments (RFC 3692, 2.1), which hosts do not otherwise use.
 pub const TEST_PROTOCOL: u8 = 253;
 
 /// Sends and receives Ethernet frames of one device.
@@ -38,17 +38,17 @@ impl PacketSocket {
     /// Needs CAP_NET_RAW and a tokio runtime; works in the network namespace of the calling thread.
     pub fn open(link: u32, frames: Frames) -> io::Result<PacketSocket> {
         let link = i32::try_from(link).map_err(|_| io::ErrorKind::InvalidInput)?;
-        // Protocol 0 receives nothing: the filter stands before the first frame can come.
+        // Protocol 0 receives nothing, so the filter is attached before the first frame can arrive.
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
         socket.set_nonblocking(true)?;
         socket.attach_filter(&filter(frames))?;
         socket.bind(&address(link, frames)?)?;
-        // SAFETY: the socket owns its descriptor, which stays open and the same until the `AsyncFd` is dropped.
+        // SAFETY: the socket owns its descriptor, which stays open and unchanged until the `AsyncFd` is dropped.
         let socket = unsafe { AsyncFd::register(socket) }?;
         Ok(PacketSocket { socket, link })
     }
 
-    /// Lets frames to a multicast address in, as long as the socket lives.
+    /// Joins a multicast group for the lifetime of the socket.
     pub fn join(&self, group: [u8; 6]) -> io::Result<()> {
         let mut request = libc::packet_mreq {
             mr_ifindex: self.link,
@@ -79,7 +79,7 @@ impl PacketSocket {
         })
     }
 
-    /// Waits for a frame; the number of its octets. A longer frame than `frame` is cut.
+    /// Waits for a frame and returns its length. A frame longer than the buffer is truncated.
     pub async fn receive(&self, frame: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -124,7 +124,7 @@ fn address(link: i32, frames: Frames) -> io::Result<SockAddr> {
     Ok(address)
 }
 
-/// Classic BPF over the frame from its Ethernet header on.
+/// Builds a classic BPF filter. Offsets count from the Ethernet header.
 fn filter(frames: Frames) -> Vec<SockFilter> {
     const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
     const LOAD_HALF: u16 = (libc::BPF_LD | libc::BPF_H | libc::BPF_ABS) as u16;

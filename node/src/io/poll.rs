@@ -1,37 +1,37 @@
-//! Waiting: one epoll per worker thread, and a waker with which other threads end its wait.
+//! One epoll instance per worker thread, and a waker with which other threads interrupt its wait.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::Arc;
 
-/// Most sources that one wait reports; the others are reported by the next.
+/// Maximum number of sources reported per wait. The next wait reports the rest.
 const EVENTS_MAX: usize = 16;
 
-/// The token of the waker, not free for sources.
+/// The token reserved for the waker.
 const WAKER: u64 = u64::MAX;
 
-/// Waits for any of several sources to have something to read (level-triggered: as long as they have).
+/// Waits until any of several sources is readable (level-triggered).
 #[derive(Debug)]
 pub struct Poller {
     epoll: OwnedFd,
     waker: Waker,
 }
 
-/// Ends the wait of the poller it came from. Cheap to clone, usable from any thread.
+/// Interrupts the wait of its poller. Cheap to clone and usable from any thread.
 #[derive(Clone, Debug)]
 pub struct Waker(Arc<OwnedFd>);
 
-/// What a wait ended with.
+/// The result of a wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ready {
     tokens: [u32; EVENTS_MAX],
     len: usize,
-    /// A waker was used since the last wait.
+    /// True if the waker was used since the last wait.
     pub woken: bool,
 }
 
 impl Ready {
-    /// The tokens of the sources that can be read.
+    /// Returns the tokens of the readable sources.
     pub fn tokens(&self) -> &[u32] {
         &self.tokens[..self.len]
     }
@@ -39,7 +39,7 @@ impl Ready {
 
 impl Poller {
     pub fn new() -> io::Result<Poller> {
-        // SAFETY: no memory is involved; the descriptor is checked, new and owned by nobody else.
+        // SAFETY: no pointers are passed; the returned descriptor is checked, new and has no other owner.
         let epoll = unsafe { owned(libc::epoll_create1(libc::EPOLL_CLOEXEC)) }?;
         // SAFETY: as above.
         let event = unsafe { owned(libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)) }?;
@@ -48,7 +48,7 @@ impl Poller {
         Ok(poller)
     }
 
-    /// Reports `token` whenever the source can be read. The source leaves by being closed.
+    /// Reports `token` whenever the source is readable. Closing the source deregisters it.
     pub fn add(&self, source: BorrowedFd<'_>, token: u32) -> io::Result<()> {
         self.register(source.as_raw_fd(), u64::from(token))
     }
@@ -57,8 +57,8 @@ impl Poller {
         self.waker.clone()
     }
 
-    /// Waits until a source can be read, a waker is used or `timeout_ms` are over; `None` waits for ever. A signal may
-    /// end the wait early.
+    /// Waits until a source is readable, the waker is used or `timeout_ms` elapses; `None` waits indefinitely. A signal
+    /// may end the wait early.
     pub fn wait(&self, timeout_ms: Option<u32>) -> io::Result<Ready> {
         let timeout = timeout_ms.map_or(-1, |ms| i32::try_from(ms).unwrap_or(i32::MAX));
         let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX];
@@ -85,37 +85,38 @@ impl Poller {
 
     fn register(&self, fd: libc::c_int, token: u64) -> io::Result<()> {
         let mut event = libc::epoll_event { events: libc::EPOLLIN as u32, u64: token };
-        // SAFETY: the kernel reads one event from a valid place and checks both descriptors.
+        // SAFETY: the kernel reads one event through a valid pointer and checks both descriptors.
         let result = unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_ADD, fd, &mut event) };
         if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 }
 
 impl Waker {
-    /// Ends the current wait, or the next one if none is going on. Many calls before a wait count as one.
+    /// Ends the current wait, or the next one if none is in progress. Multiple calls before a wait count as one.
     pub fn wake(&self) {
         let one = 1u64;
-        // SAFETY: the kernel reads eight octets from a valid place. It fails only when the counter is full, and then
-        // the poller will wake anyway.
+        // SAFETY: the kernel reads eight bytes through a valid pointer. The call fails only if the counter is full, in
+        // which case the poller wakes anyway.
         unsafe { libc::write(self.0.as_raw_fd(), (&raw const one).cast(), size_of::<u64>()) };
     }
 
     fn reset(&self) {
         let mut count = 0u64;
-        // SAFETY: the kernel writes eight octets to a valid place. It fails only when the counter is zero already.
+        // SAFETY: the kernel writes eight bytes through a valid pointer. The call fails only if the counter is already
+        // zero.
         unsafe { libc::read(self.0.as_raw_fd(), (&raw mut count).cast(), size_of::<u64>()) };
     }
 }
 
-/// Takes what a system call returned.
+/// Takes ownership of a descriptor returned by a system call, or returns the call's error.
 ///
 /// # Safety
-/// A descriptor that is not negative must be new and owned by nobody else.
+/// A non-negative `fd` must be new and have no other owner.
 unsafe fn owned(fd: libc::c_int) -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: promised by the caller.
+    // SAFETY: guaranteed by the caller.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_is_reported_as_long_as_it_can_be_read() {
+    fn source_is_reported_while_readable() {
         let poller = Poller::new().unwrap();
         let (near, mut far) = UnixStream::pair().unwrap();
         poller.add(near.as_fd(), 7).unwrap();
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waker_ends_one_wait_from_another_thread() {
+    fn waker_ends_wait_from_another_thread() {
         let poller = Poller::new().unwrap();
         let waker = poller.waker();
         let thread = std::thread::spawn(move || {
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn more_sources_than_one_wait_reports_are_all_reported() {
+    fn sources_beyond_events_max_are_reported_later() {
         let poller = Poller::new().unwrap();
         let pairs: Vec<_> = (0..40).map(|_| UnixStream::pair().unwrap()).collect();
         for (token, (near, far)) in pairs.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! Raw sockets at the service address for ESP without UDP: IP protocol 50 (RFC 4303, 3.1).
 //!
-//! The kernel reassembles fragments before it hands packets over and has no ESP of its own here, so it does not answer
-//! for us. There is no segmentation offload for protocol 50: one datagram, one message, many in one call.
+//! The kernel reassembles fragments before delivery. It has no ESP state here, so it does not respond to these packets
+//! itself. Protocol 50 has no segmentation offload: each datagram is one message, with many messages per call.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,9 +9,9 @@ use std::os::fd::BorrowedFd;
 
 use super::mmsg::Kind;
 use super::socket::{Bound, OpenError};
-use super::{Drops, Kept, Outside, RecvBatch, SendBatch};
+use super::{Drops, KeptSegments, Outside, RecvBatch, SendBatch};
 
-/// A socket for protocol 50 of one service address. Ports in routes mean nothing here.
+/// A protocol 50 socket for one service address. Ports in routes are ignored.
 #[derive(Debug)]
 pub struct EspSocket(Bound);
 
@@ -31,8 +31,8 @@ impl Outside for EspSocket {
         self.0.send(batch)
     }
 
-    fn keep(&mut self, kept: &Kept, marked: bool) -> io::Result<()> {
-        self.0.keep(kept, marked)
+    fn set_filter(&mut self, kept: &KeptSegments, marked: bool) -> io::Result<()> {
+        self.0.set_filter(kept, marked)
     }
 
     fn drops(&self) -> &Drops {

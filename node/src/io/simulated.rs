@@ -1,26 +1,26 @@
-//! A kernel for simulations: time that passes only when somebody waits for it, and randomness that follows from a seed.
+//! libc overrides for simulation: time advances only during waits, and randomness is derived from a seed.
 //!
 //! ```text
 //!   Instant, SystemTime, SystemClock ─> clock_gettime ─┐
-//!   tokio, when it has nothing to do ─> epoll_wait ────┼─> this file, in a thread that has called `begin`
+//!   tokio, when idle ─────────────────> epoll_wait ────┼─> this file, in a thread that has called `enter_simulation`
 //!   OsRng, HashMap, openraft, tokio ──> getrandom ─────┘
 //! ```
 //!
-//! It takes the place of three functions of the C library, by their names, in the one program that it is compiled into:
-//! `testbed/src/sim/main.rs`. No part of a node knows of it, and neither does the library `node`. Other threads of that
-//! program, and the clock of the process, get the real thing. To compute takes a thread no time here, by any clock.
-#![allow(unsafe_code)] // functions of the C library take and give pointers
+//! Overrides three libc functions by symbol name in the only program that includes this file,
+//! `testbed/src/sim/main.rs`. The `node` library is unaware of it. Other threads of that program, and the process CPU
+//! clock, use the real functions. Computation takes no simulated time on any clock.
+#![allow(unsafe_code)] // libc functions take and return raw pointers
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_uint, c_void};
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Whoever looks at the clock so often without waiting spins: in the real world that costs a processor.
-const LOOKS_MAX: u32 = 1_000_000;
+/// Number of clock reads without a wait that counts as a busy loop, which would occupy a CPU in production.
+const CLOCK_READS_MAX: u32 = 1_000_000;
 
 thread_local! {
-    /// Nanoseconds since the start of the machine; `None`: this thread lives in the real world.
+    /// Nanoseconds since the simulated machine booted; `None` if this thread is not simulated.
     static NOW: Cell<Option<u64>> = const { Cell::new(None) };
     /// UTC when the machine started, in nanoseconds.
     static STARTED: Cell<u64> = const { Cell::new(0) };
@@ -28,28 +28,28 @@ thread_local! {
     static LOOKS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// From now on this thread lives in a simulation, whose randomness follows from `seed`.
-pub fn begin(seed: u64) {
+/// Switches this thread to simulated time and to randomness derived from `seed`.
+pub fn enter_simulation(seed: u64) {
     RANDOM.set(seed);
     NOW.set(Some(0));
 }
 
-/// Which machine this thread is at the moment: the milliseconds since its start, and its UTC then.
-pub fn be(now_ms: u64, utc_ms: u64) {
+/// Sets the clocks of the machine that this thread currently simulates: its uptime and UTC, in milliseconds.
+pub fn set_clocks(now_ms: u64, utc_ms: u64) {
     NOW.set(Some(now_ms * NS_PER_MS));
     STARTED.set(utc_ms.saturating_sub(now_ms) * NS_PER_MS);
     LOOKS.set(0);
 }
 
-/// Processor time that this process has taken, which is real.
+/// Returns the real CPU time of this process.
 pub fn processor_ms() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: writes one timespec to a valid place.
+    // SAFETY: the call writes one timespec through a valid pointer.
     unsafe { clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut time) };
     time.tv_sec as u64 * 1_000 + time.tv_nsec as u64 / NS_PER_MS
 }
 
-/// The next number of a seeded sequence (SplitMix64, Steele and others 2014).
+/// Returns the next number of a seeded sequence (SplitMix64, Steele et al. 2014).
 pub fn next(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut mixed = *state;
@@ -59,32 +59,32 @@ pub fn next(state: &mut u64) -> u64 {
 }
 
 /// # Safety
-/// As the C library's: `time` points to a timespec that may be written.
+/// As for the libc function: `time` must point to a writable timespec.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
     let Some(now) = NOW.get().filter(|_| clock != libc::CLOCK_PROCESS_CPUTIME_ID) else {
-        // SAFETY: the same arguments, for the real function.
+        // SAFETY: forwards the same arguments to the system call.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int };
     };
     LOOKS.set(LOOKS.get().saturating_add(1));
-    assert!(LOOKS.get() < LOOKS_MAX, "somebody spins until some time has come");
+    assert!(LOOKS.get() < CLOCK_READS_MAX, "busy loop: the clock is read repeatedly without waiting");
     let is_utc = clock == libc::CLOCK_REALTIME || clock == libc::CLOCK_REALTIME_COARSE;
     let ns = match clock {
-        // Who paces himself by it must do the same in each run of a seed.
+        // Code that paces itself by CPU time must behave identically in every run of a seed.
         libc::CLOCK_THREAD_CPUTIME_ID => 0,
         _ if is_utc => STARTED.get() + now,
         _ => now,
     };
     let (seconds, rest) = (ns / (1_000 * NS_PER_MS), ns % (1_000 * NS_PER_MS));
-    // SAFETY: promised by the caller.
+    // SAFETY: guaranteed by the caller.
     unsafe { *time = libc::timespec { tv_sec: seconds as libc::time_t, tv_nsec: rest as _ } };
     0
 }
 
-/// Nothing comes from outside of a simulation: to wait is to let the time pass.
+/// A simulation has no external events, so waiting only advances the time.
 ///
 /// # Safety
-/// As the C library's: `events` has room for `room` events.
+/// As for the libc function: `events` must have space for `room` events.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn epoll_wait(
     epoll: c_int,
@@ -93,12 +93,12 @@ pub unsafe extern "C" fn epoll_wait(
     timeout: c_int,
 ) -> c_int {
     let Some(now) = NOW.get() else {
-        // SAFETY: the same arguments; without a set of signals it is the same function.
+        // SAFETY: forwards the same arguments; without a signal mask, `epoll_pwait` is equivalent.
         return unsafe { libc::epoll_pwait(epoll, events, room, timeout, std::ptr::null()) };
     };
-    let ms = u64::try_from(timeout).expect("somebody in a simulation waits for ever");
+    let ms = u64::try_from(timeout).expect("a simulated thread must not wait without a timeout");
     NOW.set(Some(now + ms * NS_PER_MS));
-    // A runtime that is never idle comes here too, without waiting.
+    // A runtime that is never idle also calls this, with a zero timeout.
     if ms > 0 {
         LOOKS.set(0);
     }
@@ -106,17 +106,17 @@ pub unsafe extern "C" fn epoll_wait(
 }
 
 /// # Safety
-/// As the C library's: `octets` has room for `len` octets.
+/// As for the libc function: `octets` must have space for `len` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(octets: *mut c_void, len: usize, flags: c_uint) -> isize {
     if NOW.get().is_none() {
-        // SAFETY: the same arguments, for the real function.
+        // SAFETY: forwards the same arguments to the system call.
         return unsafe { libc::syscall(libc::SYS_getrandom, octets, len, flags) as isize };
     }
     let mut state = RANDOM.get();
     for at in (0..len).step_by(8) {
         let number = next(&mut state).to_le_bytes();
-        // SAFETY: at most what is left from `at` on is written, to where the caller has promised room.
+        // SAFETY: writes at most `len - at` bytes at offset `at`, within the buffer that the caller guarantees.
         unsafe {
             let to = octets.cast::<u8>().add(at);
             std::ptr::copy_nonoverlapping(number.as_ptr(), to, number.len().min(len - at));

@@ -1,4 +1,4 @@
-//! What UDP and raw sockets have in common: how they are opened, and what to tell the administrator if that fails.
+//! Code shared by UDP and raw sockets: opening them, and hints for the administrator on failure.
 
 use std::fmt;
 use std::io;
@@ -9,23 +9,23 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::batch::{RecvBatch, SendBatch};
 use super::drops::Drops;
-use super::filter::{self, Kept};
+use super::filter::{self, KeptSegments};
 use super::mmsg::{Kind, Receiver, Sender};
 
-/// Receive and send buffers in octets: 10 Gbit/s for 6 ms, as wireguard-go has it.
+/// Size of the receive and send buffers in bytes: 6 ms at 10 Gbit/s, as in wireguard-go.
 pub const BUFFER_LEN: usize = 7 << 20;
 
-/// Something of the outside world could not be opened: what, why, and what to do.
+/// Failure to open a socket or device: the operation, the cause and a hint.
 #[derive(Debug)]
 pub struct OpenError {
-    pub doing: String,
+    pub operation: String,
     pub source: io::Error,
     pub help: &'static str,
 }
 
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.doing, self.source)
+        write!(f, "cannot {}: {}", self.operation, self.source)
     }
 }
 
@@ -54,10 +54,10 @@ impl fmt::Debug for Bound {
 }
 
 impl Bound {
-    /// Opens a non-blocking socket at `local`, which need not exist yet on this machine (IP_FREEBIND).
+    /// Opens a non-blocking socket bound to `local`, which need not be assigned yet (IP_FREEBIND).
     pub fn open(kind: Kind, local: SocketAddr) -> Result<Bound, OpenError> {
         open(kind, local).map_err(|source| OpenError {
-            doing: match kind {
+            operation: match kind {
                 Kind::Udp => format!("listen on UDP {local}"),
                 Kind::Esp => format!("listen for protocol 50 on {}", local.ip()),
             },
@@ -66,7 +66,7 @@ impl Bound {
         })
     }
 
-    /// A socket that is open and bound already.
+    /// Wraps a socket that is already bound.
     pub fn of(kind: Kind, socket: Socket) -> Bound {
         Bound {
             kind,
@@ -85,10 +85,10 @@ impl Bound {
         self.sender.send(self.socket.as_fd(), batch, &mut self.drops)
     }
 
-    /// See `filter`.
-    pub fn keep(&mut self, kept: &Kept, marked: bool) -> io::Result<()> {
+    /// Installs the segment filter; see `filter`.
+    pub fn set_filter(&mut self, kept: &KeptSegments, marked: bool) -> io::Result<()> {
         let ipv6 = self.socket.domain()? == Domain::IPV6;
-        self.receiver.is_filtered();
+        self.receiver.mark_filtered();
         self.socket.attach_filter(&filter::program(self.kind, ipv6, marked, kept))
     }
 
@@ -108,15 +108,15 @@ fn open(kind: Kind, local: SocketAddr) -> io::Result<Bound> {
     };
     let socket = Socket::new(Domain::for_address(local), kind_type, Some(protocol))?;
     socket.set_nonblocking(true)?;
-    // Datagrams may be fragmented on their way (DF clear), at the path MTU that the kernel knows of: what leaves here
-    // is sealed already, and a gateway that drops it would stop the tunnel.
+    // Allow fragmentation (DF clear), at the path MTU known to the kernel. Outgoing packets are already sealed, and a
+    // router that dropped them would stall the tunnel.
     if local.is_ipv4() {
         socket.set_freebind_v4(true)?;
         socket.set_recv_tos_v4(true)?;
         set(&socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT)?;
     } else {
         if kind == Kind::Udp {
-            // For raw sockets it is so without asking.
+            // Raw IPv6 sockets are always IPv6-only.
             socket.set_only_v6(true)?;
         }
         socket.set_freebind_v6(true)?;
@@ -125,11 +125,11 @@ fn open(kind: Kind, local: SocketAddr) -> io::Result<Bound> {
     }
     set(&socket, libc::SOL_SOCKET, libc::SO_RXQ_OVFL, 1)?;
     if kind == Kind::Udp {
-        // Missing before Linux 5.0: then every datagram comes alone. UDP_ENCAP is another thing and never set here: it
-        // would give what is not IKE to the kernel's own IPsec.
+        // UDP_GRO needs Linux 5.0; without it, datagrams arrive individually. UDP_ENCAP is never set: it would pass all
+        // non-IKE datagrams to the kernel's IPsec stack.
         let _ = set(&socket, libc::SOL_UDP, libc::UDP_GRO, 1);
     }
-    // The forced forms go beyond the system's limit, which is small, but need CAP_NET_ADMIN.
+    // The FORCE options bypass the small system limit, but need CAP_NET_ADMIN.
     if set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, BUFFER_LEN as i32).is_err() {
         socket.set_recv_buffer_size(BUFFER_LEN)?;
     }
@@ -142,21 +142,23 @@ fn open(kind: Kind, local: SocketAddr) -> io::Result<Bound> {
 
 fn set(socket: &Socket, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let len = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the kernel reads one int from a place that outlives the call.
+    // SAFETY: the kernel reads one int through a pointer that outlives the call.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 fn help(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
-        Some(libc::EADDRINUSE) => "another IKE daemon uses it: stop it (systemctl stop strongswan, ss -ulpn)",
+        Some(libc::EADDRINUSE) => {
+            "another IKE daemon uses this port: stop it (systemctl stop strongswan, ss -ulpn)"
+        }
         Some(libc::EACCES | libc::EPERM) => {
             "run as root, or grant CAP_NET_ADMIN, CAP_NET_RAW and CAP_NET_BIND_SERVICE"
         }
         Some(libc::EAFNOSUPPORT) => {
-            "this kernel has no such address family: remove the service address of that family"
+            "the kernel does not support this address family: remove its service address"
         }
-        Some(libc::EADDRNOTAVAIL) => "take an address that a host can have",
+        Some(libc::EADDRNOTAVAIL) => "use a valid unicast address",
         _ => "run `pontoon doctor`",
     }
 }

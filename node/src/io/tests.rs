@@ -1,6 +1,7 @@
-//! The sockets and the device on a real kernel, each test in a network namespace of its own.
+//! Tests of the sockets and the TUN device against a real kernel, each in its own network namespace.
 //!
-//! That needs root, also that of a user namespace (`unshare -Urnm`); without it a test says that it is skipped.
+//! They need root, which may be that of a user namespace (`unshare -Urnm`). Otherwise they report themselves as
+//! skipped.
 
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket as Plain};
 use std::os::fd::AsRawFd;
@@ -16,7 +17,7 @@ use super::*;
 /// Runs a test on a thread in a new network namespace, with loopback up.
 pub(super) fn in_namespace(name: &str, test: fn()) {
     let thread = std::thread::spawn(move || {
-        // SAFETY: no memory is involved; it concerns this thread alone, which ends with the test.
+        // SAFETY: no pointers are passed, and only this thread is affected, which ends with the test.
         if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
             return Some(io::Error::last_os_error().to_string());
         }
@@ -48,12 +49,12 @@ pub(super) fn ip(arguments: &str) {
     assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Receives until `wanted` datagrams have come: where from, marked how, aggregated or not, and their octets.
+/// Receives until `wanted` datagrams have arrived, and returns their metadata and payloads.
 fn receive(socket: &mut dyn Outside, wanted: usize) -> Vec<(Datagram, Vec<u8>)> {
     receive_within(socket, wanted, 1_000)
 }
 
-/// The same, giving up after `quiet_ms` without any.
+/// Like `receive`, but gives up after `quiet_ms` without a datagram.
 fn receive_within(socket: &mut dyn Outside, wanted: usize, quiet_ms: u32) -> Vec<(Datagram, Vec<u8>)> {
     let poller = Poller::new().unwrap();
     poller.add(socket.fd().unwrap(), 0).unwrap();
@@ -67,7 +68,7 @@ fn receive_within(socket: &mut dyn Outside, wanted: usize, quiet_ms: u32) -> Vec
     out
 }
 
-/// Reads until `wanted` (super-)packets have come, without what the kernel says to all its neighbours over IPv6.
+/// Reads until `wanted` (super-)packets have arrived, ignoring the kernel's IPv6 multicast traffic.
 fn read(device: &mut dyn Inside, wanted: usize) -> Vec<(bool, Vec<Vec<u8>>)> {
     let poller = Poller::new().unwrap();
     poller.add(device.fd().unwrap(), 0).unwrap();
@@ -95,7 +96,7 @@ fn octets(datagrams: Vec<(Datagram, Vec<u8>)>) -> Vec<Vec<u8>> {
 }
 
 pub(super) fn set_int(socket: &impl AsRawFd, level: i32, name: i32, value: i32) {
-    // SAFETY: the kernel reads one int from a valid place.
+    // SAFETY: the kernel reads one int through a valid pointer.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), 4) };
     assert_eq!(result, 0, "{}", io::Error::last_os_error());
 }
@@ -108,7 +109,7 @@ in_namespace! { runs_arrive_as_they_were_sent {
         let (route, plain) = (Route { peer: far.local().unwrap(), tos: 0x2d }, far.local().unwrap());
         let mut batch = SendBatch::new();
         let mut expected = Vec::new();
-        // A run with a shorter last, a run of another mark, single ones, and more datagrams than one call takes.
+        // A run with a shorter last datagram, a run with another TOS, a single datagram, and a long run.
         for (number, len, tos) in [(5, 1_400, 0x2d), (1, 700, 0x2d), (2, 500, 0x03), (1, 1, 0), (45, 1_432, 0)] {
             for at in 0..number {
                 let datagram = vec![at as u8 + 1; len];
@@ -120,7 +121,7 @@ in_namespace! { runs_arrive_as_they_were_sent {
         assert!(batch.is_empty());
         let got = receive(&mut far, expected.len());
         assert!(got.iter().all(|(datagram, _)| datagram.peer == near.local().unwrap()));
-        assert!(got[0].0.aggregated && !got[8].0.aggregated, "a run of six in one piece, a single one alone");
+        assert!(got[0].0.aggregated && !got[8].0.aggregated, "a run of six is aggregated, a single datagram is not");
         let got: Vec<_> = got.into_iter().map(|(datagram, octets)| (datagram.tos, octets)).collect();
         assert_eq!(got, expected, "{host}");
         near.handle().unwrap().send(plain, b"reply").unwrap();
@@ -136,7 +137,7 @@ in_namespace! { an_address_that_does_not_exist_yet_can_be_bound {
         let mut esp = EspSocket::open(local.ip()).unwrap();
         let (length, extra) = if local.is_ipv4() { (32, "") } else { (128, " nodad") };
         ip(&format!("address add {host}/{length} dev lo{extra}"));
-        // An IPv6 address gets its route a moment after `ip` has returned, also without duplicate address detection.
+        // An IPv6 address gets its route shortly after `ip` returns, even without duplicate address detection.
         let got = (0..100).find_map(|_| {
             let _ = Plain::bind((local.ip(), 0)).and_then(|plain| plain.send_to(b"hello", local));
             octets(receive_within(&mut early, 1, 20)).pop()
@@ -149,7 +150,7 @@ in_namespace! { an_address_that_does_not_exist_yet_can_be_bound {
     }
 }}
 
-// The kernel takes an IPv6 address into use a moment after it has acknowledged it.
+// The kernel activates an IPv6 address shortly after acknowledging it.
 in_namespace! { an_address_is_in_use_when_it_was_added {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let device = TunDevice::open(&TunOptions::new("pontoon0", 1_400)).unwrap();
@@ -186,7 +187,7 @@ in_namespace! { protocol_50_arrives_without_its_ip_header {
         let mut expected = Vec::new();
         for at in 0..100u8 {
             let packet = vec![at; 1_000];
-            // The port means nothing.
+            // The port is ignored.
             assert!(batch.push(Route { peer: SocketAddr::new(host, u16::from(at)), tos: at & 3 }, &packet));
             expected.push((at & 3, packet));
         }
@@ -215,7 +216,7 @@ in_namespace! { a_route_that_refuses_segmentation_gets_single_datagrams {
         let mut far = UdpSocket::open(SocketAddr::new(host, 4500)).unwrap();
         let route = Route { peer: far.local().unwrap(), tos: 1 };
         let mut batch = SendBatch::new();
-        // Too large for the device, so for UDP_SEGMENT; then a run that would go, while the route pauses; then after.
+        // The first run exceeds the MTU, so UDP_SEGMENT fails. The second would fit, but the route is paused.
         for (round, (len, aggregated)) in [(2_000, false), (1_000, false)].into_iter().enumerate() {
             let expected: Vec<_> = (0..20).map(|at| vec![at + round as u8; len]).collect();
             for datagram in &expected {
@@ -226,7 +227,7 @@ in_namespace! { a_route_that_refuses_segmentation_gets_single_datagrams {
             assert!(got.iter().all(|(datagram, _)| datagram.aggregated == aggregated && datagram.tos == 1));
             assert_eq!(octets(got), expected);
         }
-        // Another route is not concerned.
+        // Other routes are unaffected.
         let mut other = UdpSocket::open(SocketAddr::new(host, 4501)).unwrap();
         for _ in 0..4 {
             assert!(batch.push(Route { peer: other.local().unwrap(), tos: 0 }, &[9; 1_000]));
@@ -265,7 +266,7 @@ in_namespace! { what_cannot_be_sent_is_counted_and_the_rest_goes {
     assert_eq!(socket.send(&mut batch), 2);
     assert_eq!((socket.drops().get(Drop::Unreachable), socket.drops().total()), (3, 3));
     assert_eq!(octets(receive(&mut socket, 2)), [&b"first"[..], b"last"]);
-    // An IPv6 peer on an IPv4 socket: a mistake of ours, but no more than a lost datagram.
+    // An IPv6 peer on an IPv4 socket is a caller bug, but costs only that datagram.
     assert!(batch.push(Route { peer: "[2001:db8::1]:4500".parse().unwrap(), tos: 0 }, b"wrong family"));
     assert_eq!(socket.send(&mut batch), 0);
     assert_eq!(socket.drops().get(Drop::SendFailed), 1);
@@ -279,7 +280,7 @@ in_namespace! { a_full_receive_buffer_is_noticed {
         let _ = peer.send_to(&[1; 60_000], socket.local().unwrap());
     }
     let got = receive(&mut socket, flood).len();
-    // The kernel tells with the next one that does arrive.
+    // The kernel reports its drop counter with the next datagram that arrives.
     peer.send_to(b"x", socket.local().unwrap()).unwrap();
     assert_eq!(receive(&mut socket, 1).len(), 1);
     assert!(got < flood);
@@ -288,7 +289,7 @@ in_namespace! { a_full_receive_buffer_is_noticed {
 
 in_namespace! { what_a_filter_throws_away_was_not_lost {
     let mut socket = UdpSocket::open(SocketAddr::from(([127, 0, 0, 1], 4500))).unwrap();
-    socket.keep(&Kept::of([Segment(7)].into_iter()), true).unwrap();
+    socket.set_filter(&KeptSegments::of([Segment(7)].into_iter()), true).unwrap();
     let peer = Plain::bind("127.0.0.1:0").unwrap();
     for segment in [8, 9, 7] {
         peer.send_to(&[segment, 0, 0, 1, 0, 0, 0, 1], socket.local().unwrap()).unwrap();
@@ -310,11 +311,11 @@ in_namespace! { a_device_is_ours_alone_and_vanishes_with_us {
     assert!(!Command::new("ip").args(["link", "show", "pontoon0"]).output().unwrap().status.success());
     let again = TunDevice::open(&TunOptions { offload: false, ..TunOptions::new("pontoon0", 1_400) }).unwrap();
     assert_eq!(again.offload(), Offload::default());
-    // A persistent one would outlive us and may have the offloads of its last user.
+    // A persistent device would outlive the process and may retain the offloads of its last user.
     ip("tuntap add dev other mode tun");
     assert!(TunDevice::open(&TunOptions::new("other", 1_400)).unwrap_err().help.contains("another name"));
     let error = TunDevice::open(&TunOptions::new("a-name-that-is-too-long", 1_400)).unwrap_err();
-    assert!(error.help.contains("15 octets"), "{error:?}");
+    assert!(error.help.contains("15 bytes"), "{error:?}");
 }}
 
 in_namespace! { the_device_gives_super_packets_and_takes_them {
@@ -328,7 +329,7 @@ in_namespace! { the_device_gives_super_packets_and_takes_them {
     assert_eq!(packets.len(), 10);
     assert!(packets.iter().all(|packet| packet.len() == 128 && packet[28..] == [3; 100]));
 
-    // In: ten datagrams for the socket in one write, with checksums that the kernel checks.
+    // Write ten datagrams for the socket in one super-packet. The kernel verifies the checksums.
     let mut arena = Vec::new();
     let mut packets = Coalescer::new(device.offload());
     let mut ranges = Vec::new();
@@ -393,7 +394,7 @@ in_namespace! { a_completed_checksum_is_the_kernels {
     });
 }}
 
-// The kernel as the reference: it forwards a super-packet to a device without offloads, and so must split it.
+// Uses the kernel as the reference: forwarding a super-packet to a device without offloads makes it split the packet.
 in_namespace! { splitting_agrees_with_the_kernel {
     let mut from = TunDevice::open(&TunOptions::new("from", 1_400)).unwrap();
     let mut to = TunDevice::open(&TunOptions { offload: false, ..TunOptions::new("to", 1_400) }).unwrap();
@@ -417,11 +418,11 @@ in_namespace! { splitting_agrees_with_the_kernel {
                 while let Some(segment) = segments.next() {
                     expected.push(segment.to_vec());
                 }
-                // The forwarding takes one from the TTL; everything else must be what we make of it.
+                // Forwarding decrements the TTL; everything else must match our own segments.
                 for packet in &mut expected {
                     *packet = Packet { ttl: 60, ..reparse(packet) }.emit();
                 }
-                // The way in takes our own coalescer, except for CWR, which it does not merge.
+                // Write the super-packet directly, because the coalescer does not merge segments with CWR.
                 let (header, octets) = whole.emit_super(1_200);
                 write(&from, header, &octets);
                 let got = read(&mut to, expected.len());
@@ -443,7 +444,7 @@ fn write(device: &TunDevice, header: VirtioNetHdr, packet: &[u8]) {
     assert_eq!(len, octets.len());
 }
 
-/// The fields of a packet that was built by `Packet`.
+/// Parses a packet that was built by `Packet`.
 fn reparse(octets: &[u8]) -> Packet {
     let v6 = octets[0] >> 4 == 6;
     let (tcp, transport) = if v6 { (octets[6] == 6, 40) } else { (octets[9] == 6, 20) };

@@ -1,12 +1,13 @@
-//! The TUN device: the way to the protected network, in super-packets.
+//! The TUN device, which exchanges super-packets with the protected network.
 //!
-//! The `tun` crate creates and configures it (IFF_VNET_HDR); offloads are set on its descriptor, and we read and write
-//! that directly. The device belongs to this process alone and vanishes with it: with it go the service address and
-//! the routes through it, so a crashed node answers nothing. A device of that name that exists already is refused: if
-//! it is persistent it would outlive us and keep the offloads of its last user, and if it is in use we would share it.
+//! The `tun` crate creates and configures the device (IFF_VNET_HDR); this module sets offloads on its descriptor and
+//! reads and writes it directly. The device belongs to this process and is removed when the process exits, along with
+//! the service address and the routes through it, so a crashed node stops responding. An existing device of the same
+//! name is rejected: a persistent one would outlive the process and retain the offloads of its last user, and one in
+//! use would be shared.
 //!
-//! If the device is deleted, `receive` creates a new one on the same descriptor. The steering reconciler then sets its MTU,
-//! takes it up and restores its addresses and routes.
+//! If the device is deleted, `receive` creates a new one on the same descriptor. The steering reconciler then sets its
+//! MTU, brings it up and restores its addresses and routes.
 
 use std::ffi::CString;
 use std::io::{self, Read};
@@ -19,16 +20,16 @@ use tun::AbstractDevice;
 use super::socket::OpenError;
 use super::{Coalescer, Drop, Drops, InnerBatch, Inside, Offload, VirtioNetHdr};
 
-/// How a device is to be made.
+/// Options for creating a device.
 #[derive(Clone, Debug)]
 pub struct TunOptions {
-    /// At most 15 octets, as for any device.
+    /// The device name, at most 15 bytes.
     pub name: String,
-    /// In octets, of an inner packet.
+    /// Maximum size of an inner packet in bytes.
     pub mtu: u16,
-    /// Packets that the kernel keeps for us. The default of 500 loses bursts.
+    /// Length of the kernel's transmit queue in packets. The default of 500 drops bursts.
     pub queue_len: u32,
-    /// Whether to ask for super-packets; without, every packet comes and goes alone.
+    /// Enables super-packets. Otherwise packets are read and written individually.
     pub offload: bool,
 }
 
@@ -38,7 +39,7 @@ impl TunOptions {
     }
 }
 
-/// A TUN device of this process, up, without addresses.
+/// A TUN device owned by this process, initially up and without addresses.
 pub struct TunDevice {
     device: tun::Device,
     name: String,
@@ -65,28 +66,27 @@ impl std::fmt::Debug for TunDevice {
 impl TunDevice {
     pub fn open(options: &TunOptions) -> Result<TunDevice, OpenError> {
         open(options).map_err(|source| OpenError {
-            doing: format!("create the TUN device {}", options.name),
+            operation: format!("create the TUN device {}", options.name),
             help: match source.raw_os_error() {
                 Some(libc::ENOENT | libc::ENXIO | libc::ENODEV) => {
                     "/dev/net/tun is missing: load the module (modprobe tun), or pass the device to the container"
                 }
                 Some(libc::EACCES | libc::EPERM) => "run as root, or grant CAP_NET_ADMIN",
                 Some(libc::EEXIST | libc::EBUSY) => {
-                    "stop the other pontoon, delete the device (ip link delete), or take another name"
+                    "stop the other pontoon, delete the device (ip link delete), or choose another name"
                 }
-                Some(libc::EINVAL) => "take a device name of at most 15 octets and an MTU of 68 or more",
+                Some(libc::EINVAL) => "use a device name of at most 15 bytes and an MTU of at least 68",
                 _ => "run `pontoon doctor`",
             },
             source,
         })
     }
 
-    /// The name of the device.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its number, by which netlink knows it.
+    /// Returns the interface index.
     pub fn index(&self) -> io::Result<u32> {
         match index_of(&self.name)? {
             Some(index) => Ok(index),
@@ -96,7 +96,7 @@ impl TunDevice {
 
     /// Attaches the descriptor to a new device after the old one was deleted. The descriptor stays in the worker's poller.
     fn recreate(&mut self) -> io::Result<()> {
-        // SAFETY: all zeros are a valid `ifreq`.
+        // SAFETY: a zeroed `ifreq` is valid.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in request.ifr_name.iter_mut().zip(self.name.bytes()) {
             *to = from as libc::c_char;
@@ -105,7 +105,7 @@ impl TunDevice {
         let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_TUN_EXCL;
         request.ifr_ifru.ifru_flags = flags as libc::c_short;
         let fd = self.device.as_raw_fd();
-        // SAFETY: the kernel reads and writes one `ifreq` at a valid place.
+        // SAFETY: the kernel reads and writes one `ifreq` through a valid pointer.
         check(unsafe { libc::ioctl(fd, libc::TUNSETIFF, &raw mut request) })?;
         self.offload = configure(fd, &self.name, self.offload.tso, self.queue_len)?;
         tracing::warn!(device = self.name, "TUN device was deleted; created it again");
@@ -113,7 +113,7 @@ impl TunDevice {
     }
 
     fn read(&mut self, slot: &mut [u8]) -> io::Result<usize> {
-        // SAFETY: the kernel writes at most as many octets as the slot has.
+        // SAFETY: the kernel writes at most `slot.len()` bytes.
         let len = unsafe { libc::read(self.device.as_raw_fd(), slot.as_mut_ptr().cast(), slot.len()) };
         usize::try_from(len).map_err(|_| io::Error::last_os_error())
     }
@@ -129,12 +129,12 @@ impl Inside for TunDevice {
                 Err(error) => match error.raw_os_error() {
                     Some(libc::EAGAIN) => break,
                     Some(libc::EINTR) => {}
-                    // What was read before the device went away is still worth having; the next call tells.
+                    // Return the packets read before the error; the next call reports it.
                     _ if !batch.is_empty() => break,
                     Some(libc::EBADFD) => {
                         let name = self.name.clone();
                         self.recreate().map_err(|error| {
-                            io::Error::new(error.kind(), format!("cannot create {name} again: {error}"))
+                            io::Error::new(error.kind(), format!("cannot recreate {name}: {error}"))
                         })?;
                         break;
                     }
@@ -154,8 +154,8 @@ impl Inside for TunDevice {
             self.parts.extend(write.pieces.iter().map(|piece| part(&arena[piece.clone()])));
             let expected = VirtioNetHdr::LEN + write.pieces.iter().map(|piece| piece.len()).sum::<usize>();
             let written = loop {
-                // SAFETY: every part points to octets of `header` or `arena`, both alive and unchanged during the
-                // call; the kernel only reads them, although the C struct has a pointer to mutable memory.
+                // SAFETY: every iovec points into `header` or `arena`, which stay alive and unchanged during the call.
+                // The kernel only reads them, although the C struct holds a mutable pointer.
                 let written = unsafe {
                     libc::writev(
                         self.device.as_raw_fd(),
@@ -187,7 +187,7 @@ impl Inside for TunDevice {
     }
 
     fn fd(&self) -> Option<BorrowedFd<'_>> {
-        // SAFETY: the descriptor is open as long as the device lives, and the borrow ends before it.
+        // SAFETY: the descriptor stays open for the lifetime of the device, which outlives the borrow.
         Some(unsafe { BorrowedFd::borrow_raw(self.device.as_raw_fd()) })
     }
 }
@@ -205,27 +205,27 @@ fn open(options: &TunOptions) -> io::Result<TunDevice> {
     configuration.platform_config(|platform| {
         platform.vnet_hdr(true);
     });
-    let device = tun::create(&configuration).map_err(plain)?;
-    let name = device.tun_name().map_err(plain)?;
+    let device = tun::create(&configuration).map_err(into_io_error)?;
+    let name = device.tun_name().map_err(into_io_error)?;
     device.set_nonblock()?;
     let queue_len = options.queue_len;
     let offload = configure(device.as_raw_fd(), &name, options.offload, queue_len)?;
-    // The longest write: the offload header, and as many pieces as the shortest segments of a super-packet.
+    // Enough for the longest write: the offload header and one iovec per segment.
     let parts = Vec::with_capacity(1_024);
     Ok(TunDevice { device, name, queue_len, offload, drops: Drops::default(), parts })
 }
 
-/// Sets the header size, the offloads and the queue length of a new device. Returns the offloads that the kernel has.
+/// Sets the header size, offloads and queue length of a new device. Returns the offloads that the kernel supports.
 fn configure(fd: libc::c_int, name: &str, offload: bool, queue_len: u32) -> io::Result<Offload> {
     let mut header_len = VirtioNetHdr::LEN as libc::c_int;
-    // SAFETY: the kernel reads one int from a valid place.
+    // SAFETY: the kernel reads one int through a valid pointer.
     check(unsafe { libc::ioctl(fd, libc::TUNSETVNETHDRSZ, &raw mut header_len) })?;
     let offload = set_offload(fd, offload)?;
     set_queue_len(index_of(name)?.unwrap_or_default(), queue_len)?;
     Ok(offload)
 }
 
-/// Asks for as much as the kernel has: super-packets for TCP and UDP, then for TCP alone, then none.
+/// Enables the best supported offloads: TCP and UDP, else TCP only, else none.
 fn set_offload(fd: libc::c_int, wanted: bool) -> io::Result<Offload> {
     let tcp = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
     let udp = libc::TUN_F_USO4 | libc::TUN_F_USO6;
@@ -247,7 +247,7 @@ fn set_offload(fd: libc::c_int, wanted: bool) -> io::Result<Offload> {
     result
 }
 
-/// Over netlink (RTM_NEWLINK with IFLA_TXQLEN), since the ioctl is not allowed to the root of a user namespace.
+/// Uses netlink (RTM_NEWLINK with IFLA_TXQLEN), because the ioctl is not permitted to root in a user namespace.
 fn set_queue_len(index: u32, len: u32) -> io::Result<()> {
     const LEN: u32 = 16 + 16 + 8;
     let mut socket =
@@ -279,7 +279,7 @@ fn set_queue_len(index: u32, len: u32) -> io::Result<()> {
 
 fn index_of(name: &str) -> io::Result<Option<u32>> {
     let name = CString::new(name).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-    // SAFETY: the kernel reads a string that ends with zero.
+    // SAFETY: `name` is a valid NUL-terminated string.
     let index = unsafe { libc::if_nametoindex(name.as_ptr()) };
     Ok((index != 0).then_some(index))
 }
@@ -288,8 +288,8 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// The system's error inside the crate's own.
-fn plain(error: tun::Error) -> io::Error {
+/// Converts an error of the `tun` crate to the underlying system error.
+fn into_io_error(error: tun::Error) -> io::Error {
     match error {
         tun::Error::Io(error) => error,
         tun::Error::NameTooLong => io::Error::from_raw_os_error(libc::EINVAL),

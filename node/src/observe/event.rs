@@ -1,7 +1,7 @@
-//! What can happen, declared once: the log line, the counters, `pontoon events` and the tests all come from here.
+//! The single definition of all events, from which log lines, counters, `pontoon events` and tests derive.
 //!
 //! In JSON an event is one object: `at`, `kind` (handover, ike, raft, config, health), `what` within the kind, and its
-//! fields. Identities of peers are in it, keys and secrets never.
+//! fields. Events contain peer identities, but never keys or secrets.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,17 +13,17 @@ use serde_json::{Map, Value, json};
 use super::health::HealthCode;
 use crate::api::Severity;
 
-/// An event and when it happened.
+/// An event with its timestamp.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Stamped {
+pub struct TimestampedEvent {
     pub at: SystemTime,
     pub event: Event,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// Segments went from one owner to another (`from` is `None` when nobody owned them). Told once a handover, by the
-    /// new owner. The parts are milliseconds: silence noticed, assignment committed, first packet possible.
+    /// Segments changed owner; `from` is `None` if they had none. The new owner emits this once per handover. The
+    /// phases, in milliseconds, are failure detection, commit of the assignment, and readiness for the first packet.
     Handover {
         from: Option<String>,
         to: String,
@@ -33,7 +33,7 @@ pub enum Event {
         commit_ms: f64,
         resume_ms: f64,
     },
-    /// An IKE SA is established, and its IKE_AUTH reply may leave where the peer has begun it.
+    /// An IKE SA is established. If the peer initiated it, the IKE_AUTH response may now be sent.
     IkeUp {
         spi_i: Spi,
         spi_r: Spi,
@@ -45,15 +45,15 @@ pub enum Event {
         initiator: &'static str,
         index: u64,
     },
-    /// A connection that we have begun did not come up, or not with all its children. `notify` is what the peer has said,
-    /// `again_ms` when we try again by ourselves.
+    /// A locally initiated connection failed, or came up without some of its Child SAs. `notify` is the peer's error
+    /// notification, and `again_ms` the delay until the automatic retry.
     IkeStartFailed {
         connection: String,
         notify: Option<String>,
         why: String,
         again_ms: Option<u64>,
     },
-    /// A rekey was refused by either side, or could not be started. The SA lives on until it expires.
+    /// A rekey was refused by either side, or could not be started. The SA remains until it expires.
     RekeyFailed {
         spi_i: Spi,
         spi_r: Spi,
@@ -107,7 +107,7 @@ pub enum Event {
         connection: String,
         peer_id: String,
     },
-    /// A stale tunnel is given up. The peer has to connect again.
+    /// A stale tunnel was abandoned. The peer must reconnect.
     IkeRecoveryFailed {
         spi_i: Spi,
         spi_r: Spi,
@@ -123,19 +123,19 @@ pub enum Event {
         old_address: SocketAddr,
         new_address: SocketAddr,
     },
-    /// A peer was refused. `notify` is what it was told, in RFC 7296's words.
+    /// A peer was rejected. `notify` is the RFC 7296 name of the notification sent to it.
     IkeFailed {
         peer_address: SocketAddr,
         peer_id: Option<String>,
         notify: String,
         why: String,
     },
-    /// This node saw a leader, or the loss of it.
+    /// This node observed a new leader, or the loss of the leader.
     Leader {
         leader: Option<String>,
         term: u64,
     },
-    /// A process start committed its incarnation.
+    /// A starting process committed its incarnation.
     Incarnation {
         node: String,
         incarnation: u64,
@@ -161,14 +161,14 @@ pub enum Event {
         comment: Option<String>,
         rollback_of: Option<u64>,
     },
-    /// A new revocation list is in force. `from`: its address, or the node that had it.
+    /// A new CRL took effect. `from` is its URL, or the node that supplied it.
     Revocations {
         authority: String,
         entries: u64,
         until: String,
         from: String,
     },
-    /// One could not be fetched, or is none to believe.
+    /// A CRL could not be fetched, or failed validation.
     RevocationsFailed {
         authority: String,
         url: String,
@@ -184,16 +184,16 @@ pub enum Event {
     },
 }
 
-/// Why segments moved.
+/// The reason that segments moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cause {
-    /// The first assignment, or a node that took part again.
+    /// The initial assignment, or a node that rejoined.
     Join,
-    /// The owner's process started again.
+    /// The owner's process restarted.
     Restart,
-    /// The actor of a segment stopped by a fault and was started again.
+    /// A segment's actor failed and was restarted.
     Actor,
-    /// The owner fell silent.
+    /// The owner stopped responding.
     Failure,
     Drain,
     Leave,
@@ -246,7 +246,7 @@ impl Event {
         }
     }
 
-    /// What happened, within the kind.
+    /// Returns the event's name within its kind.
     pub fn what(&self) -> &'static str {
         match self {
             Event::Handover { .. } => "moved",
@@ -278,7 +278,7 @@ impl Event {
         }
     }
 
-    /// The fields in the order in which they are shown.
+    /// Returns the fields in display order.
     pub fn fields(&self) -> Vec<(&'static str, Value)> {
         match self {
             Event::Handover { from, to, segments, cause, detect_ms, commit_ms, resume_ms } => vec![
@@ -292,11 +292,11 @@ impl Event {
             ],
             Event::IkeUp { spi_i, spi_r, connection, peer_id, peer_address, suite, initiator, index } => {
                 vec![
-                    ("spi_i", shown(spi_i)),
-                    ("spi_r", shown(spi_r)),
+                    ("spi_i", display_value(spi_i)),
+                    ("spi_r", display_value(spi_r)),
                     ("connection", json!(connection)),
                     ("peer_id", json!(peer_id)),
-                    ("peer_address", shown(peer_address)),
+                    ("peer_address", display_value(peer_address)),
                     ("suite", json!(suite)),
                     ("initiator", json!(initiator)),
                     ("index", json!(index)),
@@ -309,22 +309,22 @@ impl Event {
                 ("again_ms", json!(again_ms)),
             ],
             Event::IkeRekeyed { spi_i, spi_r, new_spi_i, new_spi_r, connection, peer_id } => vec![
-                ("spi_i", shown(spi_i)),
-                ("spi_r", shown(spi_r)),
-                ("new_spi_i", shown(new_spi_i)),
-                ("new_spi_r", shown(new_spi_r)),
+                ("spi_i", display_value(spi_i)),
+                ("spi_r", display_value(spi_r)),
+                ("new_spi_i", display_value(new_spi_i)),
+                ("new_spi_r", display_value(new_spi_r)),
                 ("connection", json!(connection)),
                 ("peer_id", json!(peer_id)),
             ],
             Event::IkeRecovered { spi_i, spi_r, connection, peer_id } => vec![
-                ("spi_i", shown(spi_i)),
-                ("spi_r", shown(spi_r)),
+                ("spi_i", display_value(spi_i)),
+                ("spi_r", display_value(spi_r)),
                 ("connection", json!(connection)),
                 ("peer_id", json!(peer_id)),
             ],
             Event::RekeyFailed { spi_i, spi_r, connection, peer_id, child, notify, why } => vec![
-                ("spi_i", shown(spi_i)),
-                ("spi_r", shown(spi_r)),
+                ("spi_i", display_value(spi_i)),
+                ("spi_r", display_value(spi_r)),
                 ("connection", json!(connection)),
                 ("peer_id", json!(peer_id)),
                 ("child", json!(child.as_ref().map(|(name, _)| name))),
@@ -334,42 +334,42 @@ impl Event {
             ],
             Event::IkeDown { spi_i, spi_r, connection, peer_id, why }
             | Event::IkeRecoveryFailed { spi_i, spi_r, connection, peer_id, why } => vec![
-                ("spi_i", shown(spi_i)),
-                ("spi_r", shown(spi_r)),
+                ("spi_i", display_value(spi_i)),
+                ("spi_r", display_value(spi_r)),
                 ("connection", json!(connection)),
                 ("peer_id", json!(peer_id)),
                 ("why", json!(why)),
             ],
             Event::IkeMoved { spi_i, spi_r, peer_id, old_address, new_address } => vec![
-                ("spi_i", shown(spi_i)),
-                ("spi_r", shown(spi_r)),
+                ("spi_i", display_value(spi_i)),
+                ("spi_r", display_value(spi_r)),
                 ("peer_id", json!(peer_id)),
-                ("old_address", shown(old_address)),
-                ("new_address", shown(new_address)),
+                ("old_address", display_value(old_address)),
+                ("new_address", display_value(new_address)),
             ],
             Event::ChildUp { name, spi_in, spi_out, peer_id, suite } => vec![
                 ("name", json!(name)),
-                ("spi_in", shown(spi_in)),
-                ("spi_out", shown(spi_out)),
+                ("spi_in", display_value(spi_in)),
+                ("spi_out", display_value(spi_out)),
                 ("peer_id", json!(peer_id)),
                 ("suite", json!(suite)),
             ],
             Event::ChildRekeyed { name, old_spi_in, spi_in, spi_out, peer_id } => vec![
                 ("name", json!(name)),
-                ("old_spi_in", shown(old_spi_in)),
-                ("spi_in", shown(spi_in)),
-                ("spi_out", shown(spi_out)),
+                ("old_spi_in", display_value(old_spi_in)),
+                ("spi_in", display_value(spi_in)),
+                ("spi_out", display_value(spi_out)),
                 ("peer_id", json!(peer_id)),
             ],
             Event::ChildDown { name, spi_in, spi_out, peer_id, why } => vec![
                 ("name", json!(name)),
-                ("spi_in", shown(spi_in)),
-                ("spi_out", shown(spi_out)),
+                ("spi_in", display_value(spi_in)),
+                ("spi_out", display_value(spi_out)),
                 ("peer_id", json!(peer_id)),
                 ("why", json!(why)),
             ],
             Event::IkeFailed { peer_address, peer_id, notify, why } => vec![
-                ("peer_address", shown(peer_address)),
+                ("peer_address", display_value(peer_address)),
                 ("peer_id", json!(peer_id)),
                 ("notify", json!(notify)),
                 ("why", json!(why)),
@@ -413,7 +413,7 @@ impl Event {
         }
     }
 
-    /// Writes the log line of this event, at the level that its weight asks for.
+    /// Logs this event at the level that matches its severity.
     pub fn log(&self) {
         match self {
             Event::HealthRaised { code, .. } if code.severity() == Severity::Critical => {
@@ -429,22 +429,22 @@ impl Event {
             | Event::RevocationsFailed { .. }
             | Event::Leader { leader: None, .. }
             | Event::MemberState { up: false, .. } => tracing::warn!(target: "pontoon", "{self}"),
-            // Strangers cause these as often as they like: not above debug.
+            // Unauthenticated peers can trigger these at will, so they are logged only at debug level.
             Event::IkeFailed { peer_id: None, .. } => tracing::debug!(target: "pontoon", "{self}"),
             _ => tracing::info!(target: "pontoon", "{self}"),
         }
     }
 }
 
-/// `kind what name=value …`: absent values are left out, texts with spaces are quoted.
+/// Formats as `kind what name=value …`. Absent values are omitted, and strings with spaces are quoted.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_line(f, self.kind(), self.what(), self.fields().iter().map(|(name, value)| (*name, value)))
     }
 }
 
-impl Stamped {
-    /// One JSON object; `at` and `kind` come first.
+impl TimestampedEvent {
+    /// Converts the event to a JSON object, with `at` and `kind` first.
     pub fn to_json(&self) -> Map<String, Value> {
         let mut object = Map::new();
         object.insert("at".into(), json!(rfc3339(self.at)));
@@ -455,8 +455,8 @@ impl Stamped {
     }
 }
 
-/// The line for people of an event that came as JSON, as `Display` of `Event` writes it.
-pub fn line_of(object: &Map<String, Value>) -> String {
+/// Formats an event received as JSON in the same way as `Display` for `Event`.
+pub fn format_event_line(object: &Map<String, Value>) -> String {
     struct Line<'a>(&'a Map<String, Value>);
     impl fmt::Display for Line<'_> {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -478,7 +478,7 @@ fn write_line<'a>(
     for (name, value) in fields {
         match value {
             Value::Null => {}
-            // Control characters and quotes come escaped, so that no peer writes lines of its own into a log.
+            // Escape control characters and quotes, so that a peer cannot inject log lines.
             Value::String(text) if text.chars().all(|c| c.is_ascii_graphic() && c != '"') => {
                 write!(f, " {name}={text}")?;
             }
@@ -489,12 +489,12 @@ fn write_line<'a>(
     Ok(())
 }
 
-/// RFC 3339 in UTC with milliseconds.
+/// Formats a time as RFC 3339 in UTC, with milliseconds.
 pub fn rfc3339(at: SystemTime) -> String {
     humantime::format_rfc3339_millis(at).to_string()
 }
 
-fn shown(value: &impl fmt::Display) -> Value {
+fn display_value(value: &impl fmt::Display) -> Value {
     Value::String(value.to_string())
 }
 
@@ -516,8 +516,8 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_a_line_and_an_object_with_the_names_of_the_contract() {
-        let stamped = Stamped {
+    fn event_formats_as_line_and_json() {
+        let stamped = TimestampedEvent {
             at: SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_123),
             event: handover(),
         };
@@ -529,11 +529,11 @@ mod tests {
             Value::Object(stamped.to_json()).to_string(),
             r#"{"at":"2023-11-14T22:13:20.123Z","kind":"handover","what":"moved","from":"edge-2","to":"edge-1","segments":21,"cause":"failure","detect_ms":151.0,"commit_ms":4.25,"resume_ms":19.0}"#
         );
-        assert_eq!(line_of(&stamped.to_json()), stamped.event.to_string());
+        assert_eq!(format_event_line(&stamped.to_json()), stamped.event.to_string());
     }
 
     #[test]
-    fn a_peer_cannot_write_lines_into_the_log() {
+    fn peer_cannot_inject_log_lines() {
         let event = Event::IkeFailed {
             peer_address: SocketAddr::from(([198, 51, 100, 7], 500)),
             peer_id: Some("anna\nINFO ike up".into()),

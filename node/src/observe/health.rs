@@ -87,7 +87,7 @@ health_codes! {
 }
 
 impl HealthCode {
-    /// Whether `/readyz` fails while this code is raised.
+    /// Returns true if `/readyz` fails while this code is raised.
     ///
     /// The exceptions are raised on all nodes at once while established tunnels still work. A load balancer that removed
     /// every node for them would turn a partial outage into a total one.
@@ -98,24 +98,24 @@ impl HealthCode {
     }
 }
 
-/// What is wrong now.
+/// The currently raised health codes.
 #[derive(Debug, Default)]
 pub struct HealthSet {
     raised: Mutex<BTreeMap<HealthCode, String>>,
 }
 
 impl HealthSet {
-    /// True when it was not raised before.
+    /// Raises a code. Returns true if it was not already raised.
     pub fn raise(&self, code: HealthCode, text: String) -> bool {
         self.lock().insert(code, text).is_none()
     }
 
-    /// True when it was raised before.
+    /// Clears a code. Returns true if it was raised.
     pub fn clear(&self, code: HealthCode) -> bool {
         self.lock().remove(&code).is_some()
     }
 
-    /// Worst first.
+    /// Returns the raised codes, most severe first.
     pub fn list(&self) -> Vec<api::Health> {
         let raised = self.lock();
         let mut list: Vec<_> = raised.iter().collect();
@@ -130,7 +130,7 @@ impl HealthSet {
             .collect()
     }
 
-    /// The first raised code that blocks readiness, with its text.
+    /// Returns the first raised code that blocks readiness, with its text.
     pub fn unready(&self) -> Option<String> {
         let raised = self.lock();
         let (code, text) = raised.iter().find(|(code, _)| code.blocks_readiness())?;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unique_and_every_code_says_what_to_do() {
+    fn codes_have_unique_names_and_fixes() {
         let mut names: Vec<_> = HealthCode::ALL.iter().map(|code| code.name()).collect();
         names.sort_unstable();
         names.dedup();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_first() {
+    fn list_is_sorted_by_severity() {
         let set = HealthSet::default();
         assert!(set.raise(HealthCode::NoConfig, "no gateway configuration yet".into()));
         assert!(set.raise(HealthCode::NoQuorum, "1 of 3 voters up".into()));

@@ -1,18 +1,18 @@
-//! From what the IKE engine tells to what the node tells: events, log lines, counters.
+//! Converts IKE engine events into node events, log lines and metrics.
 
 use ipsec::ike;
-use ipsec::record::Why;
+use ipsec::record::CloseReason;
 
 use crate::observe::{Event, Observe};
 
-/// Reports the engine's events in their order. `index`: where in the log the change behind them stands.
-pub fn all(observe: &Observe, events: Vec<ike::Event>, index: u64) {
+/// Reports the engine's events in order. `index` is the log index of the change that caused them.
+pub fn report_all(observe: &Observe, events: Vec<ike::Event>, index: u64) {
     for event in events {
-        one(observe, event, index);
+        report_one(observe, event, index);
     }
 }
 
-fn one(observe: &Observe, event: ike::Event, index: u64) {
+fn report_one(observe: &Observe, event: ike::Event, index: u64) {
     match event {
         ike::Event::Exchange { exchange, result } => {
             observe.metrics().ike_exchange(exchange_label(exchange), result.label());
@@ -40,7 +40,7 @@ fn one(observe: &Observe, event: ike::Event, index: u64) {
             spi_r: ike.spi_r,
             connection: ike.connection,
             peer_id: ike.peer.to_string(),
-            why: why_words(why).into(),
+            why: close_reason_text(why).into(),
         }),
         ike::Event::Rekeyed { old, new_spi_i, new_spi_r } => observe.emit(Event::IkeRekeyed {
             spi_i: old.spi_i,
@@ -67,7 +67,9 @@ fn one(observe: &Observe, event: ike::Event, index: u64) {
         ike::Event::RekeyFailed { ike, child, failure } => {
             let (notify, why) = match failure {
                 ike::RekeyFailure::RefusedByPeer(notify) => (Some(notify), "the peer refused our request"),
-                ike::RekeyFailure::RefusedByUs(notify) => (Some(notify), "we refused the peer's request"),
+                ike::RekeyFailure::RefusedByUs(notify) => {
+                    (Some(notify), "this gateway refused the peer's request")
+                }
                 ike::RekeyFailure::NoProposal => (None, "the configuration has no proposal for this SA"),
             };
             observe.emit(Event::RekeyFailed {
@@ -85,7 +87,7 @@ fn one(observe: &Observe, event: ike::Event, index: u64) {
             spi_in: child.spi_in,
             spi_out: child.spi_out,
             peer_id: ike.peer.to_string(),
-            why: why_words(why).into(),
+            why: close_reason_text(why).into(),
         }),
         ike::Event::Refused { address, peer, notify, reason } => observe.emit(Event::IkeFailed {
             peer_address: address,
@@ -116,7 +118,7 @@ fn one(observe: &Observe, event: ike::Event, index: u64) {
         ike::Event::Unenforced { peer, radius, attributes, admitted } => {
             super::radius_restrictions::report(observe, &peer, &radius, &attributes, admitted);
         }
-        ike::Event::Retransmit { spi, tries } => tracing::debug!(%spi, tries, "request sent again"),
+        ike::Event::Retransmit { spi, tries } => tracing::debug!(%spi, tries, "request retransmitted"),
     }
 }
 
@@ -133,24 +135,24 @@ fn exchange_label(exchange: ipsec::wire::ExchangeType) -> &'static str {
     }
 }
 
-fn why_words(why: Why) -> &'static str {
+fn close_reason_text(why: CloseReason) -> &'static str {
     match why {
-        Why::PeerDeleted => "deleted by the peer",
-        Why::Terminated => "terminated",
-        Why::Rekeyed => "rekeyed",
-        Why::PeerSilent => "the peer does not answer",
-        Why::Superseded => "the peer has connected again",
-        Why::Expired => "reached its lifetime",
-        Why::Unconfigured => "its connection is not configured any more, or no longer admits it",
-        Why::Misbehaved => "the peer broke the protocol",
-        Why::Refused => "the peer refuses it",
-        Why::NotAuthentic => "the peer has not proved who it is",
-        Why::Revoked => "its certificate is revoked",
-        Why::Distrusted => "its certificate has expired, or is not trusted any more",
+        CloseReason::PeerDeleted => "deleted by the peer",
+        CloseReason::Terminated => "terminated",
+        CloseReason::Rekeyed => "rekeyed",
+        CloseReason::PeerSilent => "the peer does not answer",
+        CloseReason::Superseded => "the peer has connected again",
+        CloseReason::Expired => "reached its lifetime",
+        CloseReason::Unconfigured => "its connection was removed or no longer admits it",
+        CloseReason::Misbehaved => "protocol violation by the peer",
+        CloseReason::Refused => "refused by the peer",
+        CloseReason::NotAuthentic => "peer authentication failed",
+        CloseReason::Revoked => "its certificate is revoked",
+        CloseReason::Distrusted => "its certificate has expired or is no longer trusted",
     }
 }
 
-/// Suites in swanctl's words, and who is who.
+/// Formats cipher suites in swanctl notation, and names the two sides of an SA.
 pub mod words {
     use crypto::kex::Group;
     use crypto::prf::Prf;
@@ -165,24 +167,24 @@ pub mod words {
     }
 
     pub fn ike(suite: &IkeSuite) -> String {
-        let further = further(suite.additional);
-        format!("{}-{}-{}{further}", suite.protection, prf(suite.prf), group(suite.group))
+        let additional = additional_ke(suite.additional);
+        format!("{}-{}-{}{additional}", suite.protection, prf(suite.prf), group(suite.group))
     }
 
     pub fn esp(suite: &EspSuite) -> String {
-        let mut words = suite.protection.to_string();
+        let mut text = suite.protection.to_string();
         if let Some(own) = suite.group {
-            words += "-";
-            words += group(own);
+            text += "-";
+            text += group(own);
         }
-        words += &further(suite.additional);
+        text += &additional_ke(suite.additional);
         if suite.esn {
-            words += "-esn";
+            text += "-esn";
         }
-        words
+        text
     }
 
-    fn further(additional: AdditionalKe) -> String {
+    fn additional_ke(additional: AdditionalKe) -> String {
         additional.iter().map(|(number, method)| format!("-ke{number}_{}", group(method))).collect()
     }
 

@@ -1,7 +1,7 @@
-//! The metrics of CONTRACT, in OpenMetrics: one prefix, base units, bounded labels, no peer names.
+//! The metrics in docs/monitoring.md, as OpenMetrics: one prefix, base units, bounded labels, no peer names.
 //!
-//! Label values are `&'static str`, so no packet can make a new series. What happens per packet is added in batches by
-//! the workers; what is an event is counted by `count`; gauges are set by the actor that knows.
+//! Label values are `&'static str`, so no packet can create a new series. Workers add per-packet counts in batches,
+//! `count` derives counts from events, and each gauge is set by the actor that owns its value.
 
 use std::fmt;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub enum Direction {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandoverPhase {
-    /// From the owner's last sign of life to the decision.
+    /// From the last message received from the owner to the takeover decision.
     Detect,
     /// From the decision to its commit.
     Commit,
@@ -43,7 +43,7 @@ pub enum HandoverPhase {
 pub enum Queue {
     /// IKE messages that wait for their segment's actor.
     Ike,
-    /// Inner packets that wait for the next block of numbers.
+    /// Inner packets that wait for the next block of sequence numbers.
     Block,
     /// Packets that wait for a worker's TUN.
     Tun,
@@ -86,7 +86,7 @@ pub struct Metrics {
     health: Family<Label, Gauge>,
 }
 
-/// 50 us to about 26 s, each bound twice the one before: fine enough for a commit, wide enough for a handover.
+/// Histogram buckets that double from 50 us to about 26 s: fine enough for a commit, wide enough for a handover.
 #[derive(Clone)]
 struct Buckets;
 
@@ -140,26 +140,26 @@ impl Metrics {
         metrics.register()
     }
 
-    /// A durable commit of a command, from proposing it to its apply.
-    pub fn commit_took(&self, time: Duration) {
+    /// Records the time from proposing a command to applying it.
+    pub fn record_commit_time(&self, time: Duration) {
         self.raft_commit.observe(time.as_secs_f64());
     }
 
-    pub fn fsync_took(&self, time: Duration) {
+    pub fn record_fsync_time(&self, time: Duration) {
         self.log_fsync.observe(time.as_secs_f64());
     }
 
-    /// How long a finished IKE reply waited for the commit that lets it go.
-    pub fn ike_reply_waited(&self, time: Duration) {
+    /// Records how long a finished IKE reply waited for its commit.
+    pub fn record_ike_reply_wait(&self, time: Duration) {
         self.ike_reply_wait.observe(time.as_secs_f64());
     }
 
-    /// `exchange` in RFC 7296's words in lower case, `result`: ok, or the reason.
+    /// Counts an exchange. `exchange` is its RFC 7296 name in lower case; `result` is `ok` or the failure reason.
     pub fn ike_exchange(&self, exchange: &'static str, result: &'static str) {
         self.ike_exchanges.get_or_create(&[("exchange", exchange), ("result", result)]).inc();
     }
 
-    /// A batch of ESP packets that were processed; octets are those of the inner packets.
+    /// Counts a batch of processed ESP packets. `octets` is the total size of the inner packets.
     pub fn esp(&self, direction: Direction, packets: u64, octets: u64) {
         let label = [("direction", direction.name())];
         self.esp_packets.get_or_create(&label).inc_by(packets);
@@ -180,12 +180,12 @@ impl Metrics {
         }
     }
 
-    /// HTTP connections that were closed early; `reason`: limit, timeout or error.
+    /// Counts HTTP connections that were closed early. `reason` is `limit`, `timeout` or `error`.
     pub fn http_dropped(&self, reason: &'static str, connections: u64) {
         self.http_dropped.get_or_create(&[("reason", reason)]).inc_by(connections);
     }
 
-    /// Entries dropped at `queue` since the start.
+    /// Returns the number of entries dropped at `queue` since startup.
     pub fn dropped_at(&self, queue: Queue) -> u64 {
         self.queue_dropped.get_or_create(&[("queue", queue.name())]).get()
     }
@@ -196,7 +196,7 @@ impl Metrics {
             .set(i64::try_from(length).unwrap_or(i64::MAX));
     }
 
-    /// Connections from other hosts that were refused or cut off.
+    /// Counts connections from other hosts that were refused or closed.
     pub fn link_refused(&self, reason: &'static str, connections: u64) {
         self.link_refused.get_or_create(&[("reason", reason)]).inc_by(connections);
     }
@@ -205,12 +205,12 @@ impl Metrics {
         self.queue_dropped.get_or_create(&[("queue", queue.name())]).inc_by(dropped);
     }
 
-    /// An address of a revocation list was asked; `result`: new, same or failed.
+    /// Counts a CRL download. `result` is `new`, `same` or `failed`.
     pub fn revocations_fetched(&self, result: &'static str) {
         self.revocations_fetched.get_or_create(&[("result", result)]).inc();
     }
 
-    /// What follows from an event.
+    /// Updates the metrics that derive from an event.
     pub fn count(&self, event: &Event) {
         match event {
             Event::Handover { cause, detect_ms, commit_ms, resume_ms, .. } => {
@@ -229,7 +229,7 @@ impl Metrics {
         }
     }
 
-    /// The whole set as OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub fn encode(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.registry)?;
@@ -240,7 +240,7 @@ impl Metrics {
         self.health.get_or_create(&[("code", code.name())]).set(value);
     }
 
-    /// Series whose labels are known are there from the start, so that a rate has a zero to begin from.
+    /// Creates all series with known labels at zero, so that rates have a baseline.
     fn prime(&self) {
         for direction in [Direction::In, Direction::Out] {
             self.esp(direction, 0, 0);
@@ -252,7 +252,7 @@ impl Metrics {
             self.queue_length(queue, 0);
             self.queue_dropped(queue, 0);
         }
-        for reason in raft::transport::Refused::ALL {
+        for reason in raft::transport::LinkRefusal::ALL {
             self.link_refused(reason.label(), 0);
         }
         for result in ["new", "same", "failed"] {
@@ -265,10 +265,14 @@ impl Metrics {
 
     fn register(mut self) -> Metrics {
         let registry = &mut self.registry;
-        registry.register("build", "What was built", Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]));
+        registry.register(
+            "build",
+            "Build information",
+            Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]),
+        );
         registry.register(
             "quorum_spare_nodes",
-            "How many more voters may fail before the cluster stops",
+            "Additional voter failures that the cluster tolerates",
             self.quorum_spare_nodes.clone(),
         );
         registry.register("raft_is_leader", "1 on the Raft leader", self.raft_is_leader.clone());
@@ -276,30 +280,26 @@ impl Metrics {
         registry.register("raft_applied_index", "Last applied log index", self.raft_applied_index.clone());
         registry.register_with_unit(
             "raft_commit",
-            "Time from proposing a command to its apply",
+            "Time from proposing a command to applying it",
             Unit::Seconds,
             self.raft_commit.clone(),
         );
         registry.register_with_unit(
             "log_fsync",
-            "Time of one fdatasync of the log",
+            "Duration of one fdatasync of the log",
             Unit::Seconds,
             self.log_fsync.clone(),
         );
         registry.register("segments_owned", "Segments that this node owns", self.segments_owned.clone());
         registry.register_with_unit(
             "handover",
-            "Parts of the time in which a segment had no owner",
+            "Time that a segment had no owner during a handover, by phase",
             Unit::Seconds,
             self.handover_seconds.clone(),
         );
         registry.register("handovers", "Handovers to this node, by cause", self.handovers.clone());
         registry.register("ike_sas", "IKE SAs of the segments that this node owns", self.ike_sas.clone());
-        registry.register(
-            "ike_half_open",
-            "IKE SAs before IKE_AUTH that this node holds",
-            self.ike_half_open.clone(),
-        );
+        registry.register("ike_half_open", "Half-open IKE SAs on this node", self.ike_half_open.clone());
         registry.register("ike_exchanges", "IKE exchanges, by result", self.ike_exchanges.clone());
         registry.register_with_unit(
             "ike_reply_wait",
@@ -313,16 +313,20 @@ impl Metrics {
             self.child_sas.clone(),
         );
         registry.register("esp_packets", "ESP packets processed", self.esp_packets.clone());
-        registry.register("esp_bytes", "Octets of inner packets in processed ESP", self.esp_bytes.clone());
+        registry.register(
+            "esp_bytes",
+            "Bytes of inner packets in processed ESP packets",
+            self.esp_bytes.clone(),
+        );
         registry.register("esp_dropped_packets", "Packets dropped, by reason", self.esp_dropped.clone());
         registry.register(
             "esp_relayed_packets",
-            "Packets passed on to the owner of their segment",
+            "Packets relayed to the owner of their segment",
             self.esp_relayed_packets.clone(),
         );
         registry.register(
             "esp_block_waits",
-            "Times that packets waited for the next block of numbers",
+            "Times that packets waited for the next block of sequence numbers",
             self.esp_block_waits.clone(),
         );
         registry.register(
@@ -339,12 +343,12 @@ impl Metrics {
         );
         registry.register(
             "false_suspicions",
-            "Times that this node found another silent, and heard the same process again",
+            "Times that this node suspected a peer that then responded without having restarted",
             self.false_suspicions.clone(),
         );
         registry.register(
             "revocations_fetched",
-            "Times that an address of a revocation list was asked",
+            "CRL download attempts, by result",
             self.revocations_fetched.clone(),
         );
         registry.register(
@@ -412,9 +416,9 @@ mod tests {
     use crate::observe::Cause;
 
     #[test]
-    fn every_metric_of_the_contract_is_there_under_its_name() {
+    fn documented_metrics_are_exported() {
         let metrics = Metrics::new();
-        metrics.commit_took(Duration::from_millis(1));
+        metrics.record_commit_time(Duration::from_millis(1));
         metrics.ike_exchange("ike_auth", "ok");
         metrics.esp_dropped("replay", 3);
         metrics.count(&Event::Handover {
@@ -460,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn health_is_one_while_it_is_raised() {
+    fn health_gauge_is_one_while_raised() {
         let metrics = Metrics::new();
         let line = |value: i32| format!("pontoon_health{{code=\"tun-down\"}} {value}");
         metrics.count(&Event::HealthRaised { code: HealthCode::TunDown, text: String::new() });

@@ -1,4 +1,4 @@
-//! What the node tells the world about itself: events, metrics, health, and a small HTTP server for them.
+//! The node's observability: events, metrics and health codes.
 //!
 //! ```text
 //!   actors ── emit(Event) ──> Observe ──┬── a log line
@@ -6,8 +6,8 @@
 //!                                       └── the ring ──> `pontoon events`, /, tests
 //! ```
 //!
-//! One door: what happens is reported once, as an `Event`, and everything else follows from it. Per-packet figures go
-//! to `Metrics` directly, in batches.
+//! Each occurrence is reported once, as an `Event`, from which the log line, counters and event history derive.
+//! Per-packet counts go directly to `Metrics`, in batches.
 
 mod event;
 mod health;
@@ -17,7 +17,7 @@ pub mod radius_restrictions;
 mod ring;
 pub mod systemd;
 
-pub use event::{Cause, Event, Stamped, line_of, rfc3339};
+pub use event::{Cause, Event, TimestampedEvent, format_event_line, rfc3339};
 pub use health::{HealthCode, HealthSet};
 pub use metrics::{Direction, HandoverPhase, Metrics, Queue};
 pub use ring::{EVENTS_KEPT, Events, Follower};
@@ -27,14 +27,14 @@ use std::time::SystemTime;
 
 use crate::api;
 
-/// Cheap to clone; all clones are one.
+/// A handle to the node's events, metrics and health. Cheap to clone; clones share their state.
 #[derive(Clone, Debug)]
 pub struct Observe {
-    shared: Arc<Shared>,
+    shared: Arc<ObserveInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ObserveInner {
     metrics: Metrics,
     events: Events,
     health: HealthSet,
@@ -48,7 +48,7 @@ impl Default for Observe {
 
 impl Observe {
     pub fn new() -> Observe {
-        let shared = Shared {
+        let shared = ObserveInner {
             metrics: Metrics::new(),
             events: Events::new(EVENTS_KEPT),
             health: HealthSet::default(),
@@ -56,11 +56,11 @@ impl Observe {
         Observe { shared: Arc::new(shared) }
     }
 
-    /// The one door: logs, counts, keeps and broadcasts what happened.
+    /// Logs, counts, stores and broadcasts an event.
     pub fn emit(&self, event: Event) {
         event.log();
         self.shared.metrics.count(&event);
-        self.shared.events.push(Stamped { at: SystemTime::now(), event });
+        self.shared.events.push(TimestampedEvent { at: SystemTime::now(), event });
     }
 
     pub fn metrics(&self) -> &Metrics {
@@ -71,17 +71,17 @@ impl Observe {
         &self.shared.events
     }
 
-    /// What is wrong now, worst first.
+    /// Returns the raised health codes, most severe first.
     pub fn health(&self) -> Vec<api::Health> {
         self.shared.health.list()
     }
 
-    /// The first raised code that makes this node unfit to receive traffic, with its text.
+    /// Returns the first raised code that makes this node unfit to receive traffic, with its text.
     pub fn unready(&self) -> Option<String> {
         self.shared.health.unready()
     }
 
-    /// Says that something is wrong. Repeating it with another text only updates the text.
+    /// Raises a health code. If it is already raised, only its text is updated.
     pub fn raise(&self, code: HealthCode, text: impl Into<String>) {
         let text = text.into();
         if self.shared.health.raise(code, text.clone()) {
@@ -89,16 +89,16 @@ impl Observe {
         }
     }
 
-    /// Says that it is well again. Nothing happens when it was not wrong.
+    /// Clears a health code, if it is raised.
     pub fn clear(&self, code: HealthCode) {
         if self.shared.health.clear(code) {
             self.emit(Event::HealthCleared { code });
         }
     }
 
-    /// `raise` or `clear`, as `wrong` says; `text` is made only when it is needed.
-    pub fn check<T: Into<String>>(&self, code: HealthCode, wrong: bool, text: impl FnOnce() -> T) {
-        if wrong {
+    /// Raises `code` if `is_failing`, and clears it otherwise. `text` is called only when raising.
+    pub fn check<T: Into<String>>(&self, code: HealthCode, is_failing: bool, text: impl FnOnce() -> T) {
+        if is_failing {
             self.raise(code, text());
         } else {
             self.clear(code);

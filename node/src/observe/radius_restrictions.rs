@@ -23,7 +23,7 @@ pub fn report(observe: &Observe, peer: &Identity, radius: &str, attributes: &[At
     }
 }
 
-/// `Filter-Id, Idle-Timeout`
+/// Formats attribute names, such as `Filter-Id, Idle-Timeout`.
 pub(crate) fn names(attributes: &[Attribute]) -> String {
     attributes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

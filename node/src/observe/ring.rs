@@ -1,30 +1,29 @@
-//! The last events of this node, and the way to follow new ones.
+//! A ring of this node's recent events, with subscriptions to new ones.
 //!
-//! The ring is bounded; a follower that is too slow loses the oldest events and is told how many, it never slows down
-//! the node.
+//! The ring is bounded. A slow follower never slows the node: it loses the oldest events and learns how many.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::broadcast;
 
-use super::event::Stamped;
+use super::event::TimestampedEvent;
 
-/// How many past events a node keeps.
+/// Number of past events that a node keeps.
 pub const EVENTS_KEPT: usize = 1024;
 
 #[derive(Debug)]
 pub struct Events {
-    ring: Mutex<VecDeque<Arc<Stamped>>>,
-    live: broadcast::Sender<Arc<Stamped>>,
+    ring: Mutex<VecDeque<Arc<TimestampedEvent>>>,
+    live: broadcast::Sender<Arc<TimestampedEvent>>,
     kept: usize,
 }
 
-/// The past, and then what comes, without a gap or a repetition between them.
+/// The past events and a subscription to new ones, with no gap or duplicate between them.
 #[derive(Debug)]
 pub struct Follower {
-    pub past: Vec<Arc<Stamped>>,
-    live: broadcast::Receiver<Arc<Stamped>>,
+    pub past: Vec<Arc<TimestampedEvent>>,
+    live: broadcast::Receiver<Arc<TimestampedEvent>>,
 }
 
 impl Events {
@@ -32,19 +31,19 @@ impl Events {
         Events { ring: Mutex::default(), live: broadcast::channel(kept.max(1)).0, kept }
     }
 
-    pub fn push(&self, stamped: Stamped) {
+    pub fn push(&self, stamped: TimestampedEvent) {
         let stamped = Arc::new(stamped);
         let mut ring = self.lock();
         if ring.len() == self.kept {
             ring.pop_front();
         }
         ring.push_back(stamped.clone());
-        // Sent under the lock, so that `follow` sees each event exactly once. No follower is no error.
+        // Send under the lock, so that `follow` sees each event exactly once. Having no followers is not an error.
         let _ = self.live.send(stamped);
     }
 
-    /// Oldest first.
-    pub fn past(&self) -> Vec<Arc<Stamped>> {
+    /// Returns the stored events, oldest first.
+    pub fn past(&self) -> Vec<Arc<TimestampedEvent>> {
         self.lock().iter().cloned().collect()
     }
 
@@ -53,14 +52,14 @@ impl Events {
         Follower { past: ring.iter().cloned().collect(), live: self.live.subscribe() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Stamped>>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<TimestampedEvent>>> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Follower {
-    /// The next event; `Err(n)`: n events were lost because this follower was too slow; `None`: the node stops.
-    pub async fn next(&mut self) -> Option<Result<Arc<Stamped>, u64>> {
+    /// Returns the next event, `Err(n)` if this follower was too slow and lost `n` events, or `None` at shutdown.
+    pub async fn next(&mut self) -> Option<Result<Arc<TimestampedEvent>, u64>> {
         match self.live.recv().await {
             Ok(stamped) => Some(Ok(stamped)),
             Err(broadcast::error::RecvError::Lagged(lost)) => Some(Err(lost)),
@@ -75,11 +74,11 @@ mod tests {
     use crate::observe::Event;
     use std::time::SystemTime;
 
-    fn term(term: u64) -> Stamped {
-        Stamped { at: SystemTime::UNIX_EPOCH, event: Event::Leader { leader: None, term } }
+    fn term(term: u64) -> TimestampedEvent {
+        TimestampedEvent { at: SystemTime::UNIX_EPOCH, event: Event::Leader { leader: None, term } }
     }
 
-    fn terms<'a>(events: impl IntoIterator<Item = &'a Arc<Stamped>>) -> Vec<u64> {
+    fn terms<'a>(events: impl IntoIterator<Item = &'a Arc<TimestampedEvent>>) -> Vec<u64> {
         events
             .into_iter()
             .map(|stamped| match stamped.event {
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_ring_keeps_the_last_and_a_follower_misses_nothing() {
+    async fn ring_keeps_latest_events_and_follows_without_gap() {
         let events = Events::new(3);
         (1..=5).for_each(|n| events.push(term(n)));
         assert_eq!(terms(&events.past()), [3, 4, 5]);
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_follower_is_told_what_it_lost() {
+    async fn slow_follower_receives_lost_count() {
         let events = Events::new(2);
         let mut follower = events.follow();
         (1..=5).for_each(|n| events.push(term(n)));

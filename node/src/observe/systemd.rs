@@ -1,4 +1,4 @@
-//! Tells systemd how the service is doing (sd_notify(3)): one datagram to the socket that `NOTIFY_SOCKET` names.
+//! Reports the service state to systemd (sd_notify(3)) with one datagram to the socket in `NOTIFY_SOCKET`.
 
 use std::ffi::OsString;
 use std::io;
@@ -6,23 +6,23 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// `READY=1`, `STATUS=…`, `STOPPING=1`; nothing happens where no systemd asked for it.
+/// Sends a state such as `READY=1`, `STATUS=…` or `STOPPING=1`. Does nothing if `NOTIFY_SOCKET` is unset.
 pub fn notify(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(name, state) {
-        tracing::debug!(%error, "systemd cannot be told");
+        tracing::debug!(%error, "cannot notify systemd");
     }
 }
 
 fn send(name: OsString, state: &str) -> io::Result<()> {
-    // A leading @ stands for the zero octet of an abstract name.
+    // A leading @ represents the NUL byte of an abstract socket name.
     let name = name.into_vec();
     let address = match name.split_first() {
         Some((b'@', rest)) => SocketAddr::from_abstract_name(rest)?,
         _ => SocketAddr::from_pathname(OsString::from_vec(name))?,
     };
     let socket = UnixDatagram::unbound()?;
-    // A service manager that does not read must not hold the gateway up.
+    // A service manager that does not read must not block the gateway.
     socket.set_nonblocking(true)?;
     socket.send_to_addr(state.as_bytes(), &address).map(|_| ())
 }
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_datagram_arrives_by_path_and_by_abstract_name() {
+    fn notify_supports_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let abstract_name = format!("pontoon-test-{}", std::process::id());

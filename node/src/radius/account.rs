@@ -1,14 +1,14 @@
-//! What there is to tell of one session: made of its IKE SA, and kept by its standby for the day after.
+//! The accounting data of one session, built from its IKE SA and mirrored to the standby for takeover.
 
 use std::net::IpAddr;
 
-use ipsec::radius::{Accounting, Caller, Moment, Usage};
+use ipsec::radius::{Accounting, SessionInfo, StatusType, Usage};
 use ipsec::record::{IkeRecord, Session};
 use ipsec::types::{Millis, Spi};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Account {
-    /// The SPI of its first IKE SA.
+    /// The SPI of the session's first IKE SA.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     #[prost(string, tag = "2")]
@@ -25,7 +25,7 @@ pub struct Account {
     pub calling: String,
     #[prost(string, repeated, tag = "8")]
     pub addresses: Vec<String>,
-    /// UTC.
+    /// The start of the session, in UTC.
     #[prost(uint64, tag = "9")]
     pub since: u64,
     #[prost(uint64, tag = "10")]
@@ -39,7 +39,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Of a session as its IKE SA is now.
+    /// Builds the account from the current state of the session's IKE SA.
     pub fn new(record: &IkeRecord, session: &Session) -> Account {
         Account {
             id: session.id.0,
@@ -66,10 +66,16 @@ impl Account {
         (self.packets_out, self.octets_out) = (packets_out, octets_out);
     }
 
-    /// What a server is told at `now`, in UTC, by the gateway at `address`. `None`: another node has written nonsense.
-    pub fn tell(&self, moment: Moment, address: Option<IpAddr>, now: Millis) -> Option<Accounting> {
+    /// Builds the accounting data for time `now` (UTC) and the gateway at `address`. Returns `None` if another node
+    /// supplied a malformed address.
+    pub fn to_accounting(
+        &self,
+        status: StatusType,
+        address: Option<IpAddr>,
+        now: Millis,
+    ) -> Option<Accounting> {
         let addresses: Result<_, _> = self.addresses.iter().map(|address| address.parse()).collect();
-        let caller = Caller {
+        let session = SessionInfo {
             session: Spi(self.id),
             user: self.user.clone(),
             gateway: self.gateway.clone(),
@@ -78,11 +84,11 @@ impl Account {
             calling: self.calling.parse().ok()?,
         };
         Some(Accounting {
-            moment,
-            caller,
+            status,
+            session,
             class: self.class.clone(),
             addresses: addresses.ok()?,
-            lasted_s: u32::try_from(now.since(Millis(self.since)) / 1_000).unwrap_or(u32::MAX),
+            session_time_s: u32::try_from(now.since(Millis(self.since)) / 1_000).unwrap_or(u32::MAX),
             usage: self.usage(),
         })
     }

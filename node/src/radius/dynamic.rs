@@ -1,14 +1,14 @@
-//! What RADIUS servers want by themselves (RFC 5176): to end a session that they have let in, or to change when it ends.
+//! RADIUS dynamic authorization (RFC 5176): servers disconnect sessions that they admitted, or change their timeout.
 //!
 //! ```text
-//!   server ─> any node, UDP port 3799 ─┬─ a Stray: counted, and nobody is answered
-//!                                      ├─ the same request again ─> the same answer
-//!                                      └─ an Order ─> its sessions ─> the owner of each ends it ─> ACK, or NAK and why
+//!   server ─> any node, UDP port 3799 ─┬─ invalid datagram: counted, no response
+//!                                      ├─ retransmission ─> the cached response
+//!                                      └─ new request ─> matching sessions ─> their owners ─> ACK, or NAK with a cause
 //! ```
 //!
-//! A node listens at those of its own addresses from which it asks servers that may do this, so that nobody else's network
-//! has an open port. A request that was recorded ends nothing later: it has a time, and is not about sessions that are
-//! younger; without a time it ends one session by its id, which never comes again.
+//! A node listens only on the local addresses from which it reaches authorized servers, so the port is not open to
+//! other networks. A replayed request has no effect: one with a timestamp does not match newer sessions, and one
+//! without can only disconnect a session by its id, which is never reused.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -17,53 +17,55 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use ipsec::policy::{Gateway, Radius};
-use ipsec::radius::{AUTHENTICATOR_LEN, Cause, Demand, Order, PACKET_LEN_MAX, Stray, Wish};
+use ipsec::radius::{
+    AUTHENTICATOR_LEN, Cause, DiscardReason, DynamicAction, DynamicCommand, DynamicRequest, PACKET_LEN_MAX,
+};
 use ipsec::record::IkeRecord;
 use ipsec::types::{Millis, Spi};
 use tokio::net::UdpSocket;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::connect;
-use crate::cluster::time::Calendar;
+use crate::cluster::time::ClusterClock;
 use crate::config::active::CurrentGateway;
-use crate::control::Answer;
+use crate::control::ControlResult;
 use crate::error::Exit;
 use crate::observe::Observe;
 
 /// RFC 5176, 2.3.
 const PORT: u16 = 3799;
 
-/// Addresses and routes of the machine come and go.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// Interval for rechecking the host's addresses and routes, which can change.
+const REBIND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How old a request may be, and how long its answer is kept: the two must be one (RFC 5176, 6.3).
-const WINDOW: Duration = Duration::from_secs(300);
+/// The maximum age of a request and the lifetime of its cached response. They must be equal (RFC 5176, 6.3).
+const REPLAY_WINDOW: Duration = Duration::from_secs(300);
 
-/// Answers that are kept, and requests under way: who has the secret could ask without end.
-const SEEN_MAX: usize = 4_096;
-const UNDER_WAY_MAX: usize = 64;
+/// Limits on cached responses and requests in progress, since a holder of the secret could send any number.
+const CACHED_MAX: usize = 4_096;
+const IN_PROGRESS_MAX: usize = 64;
 
-/// Servers count in seconds, and their clocks are not ours.
-const CLOCKS_MS: u64 = 2_000;
+/// Tolerance for clock skew and the one-second resolution of server timestamps.
+const CLOCK_SKEW_MS: u64 = 2_000;
 
-/// Who can do it.
+/// The session operations that dynamic authorization needs.
 pub trait Sessions: Send + Sync + 'static {
-    /// Sessions that go on, and whether somebody serves them now.
+    /// Returns the matching active sessions, each with whether its segment is currently served.
     fn find(&self, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)>;
-    /// Returns when it is committed.
-    fn end(&self, spi: Spi) -> impl Future<Output = Answer<()>> + Send;
-    /// The same for another end of it, in UTC.
-    fn limit(&self, spi: Spi, until: Millis) -> impl Future<Output = Answer<()>> + Send;
+    /// Disconnects a session. Returns once the change is committed.
+    fn disconnect(&self, spi: Spi) -> impl Future<Output = ControlResult<()>> + Send;
+    /// Sets the end time of a session, in UTC. Returns once the change is committed.
+    fn set_session_end(&self, spi: Spi, until: Millis) -> impl Future<Output = ControlResult<()>> + Send;
 }
 
-/// For ever.
+/// Maintains a listener on each local address that reaches an authorized server. Never returns.
 pub async fn serve<S: Sessions>(
     sessions: Arc<S>,
     gateway: CurrentGateway,
     observe: Observe,
-    calendar: Calendar,
+    cluster_clock: ClusterClock,
 ) {
-    let desk = Arc::new(Desk::new(sessions, gateway.clone(), observe, calendar));
+    let handler = Arc::new(RequestHandler::new(sessions, gateway.clone(), observe, cluster_clock));
     let mut enforced = gateway.enforced();
     let mut listeners = JoinSet::new();
     let mut open: HashMap<IpAddr, AbortHandle> = HashMap::new();
@@ -86,27 +88,27 @@ pub async fn serve<S: Sessions>(
             match UdpSocket::bind((address, PORT)).await {
                 Ok(socket) => {
                     refused.remove(&address);
-                    open.insert(address, listeners.spawn(listen(socket, address, desk.clone())));
+                    open.insert(address, listeners.spawn(listen(socket, address, handler.clone())));
                 }
                 Err(error) if refused.insert(address) => {
-                    tracing::warn!(%address, port = PORT, %error, "RADIUS servers cannot end sessions here");
+                    tracing::warn!(%address, port = PORT, %error, "cannot listen for RADIUS Disconnect and CoA requests");
                 }
                 Err(_) => {}
             }
         }
         tokio::select! {
-            // The other end is in `gateway`.
+            // `gateway` holds the sender, so the channel stays open.
             _ = enforced.changed() => {}
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(REBIND_INTERVAL) => {}
         }
     }
 }
 
-/// From where we reach the servers that may demand something: there they reach us.
+/// Returns the local addresses that route to authorized servers; the servers send their requests there.
 async fn own_addresses(gateway: &Gateway) -> BTreeSet<IpAddr> {
     let mut own = BTreeSet::new();
     for &server in gateway.radius.iter().filter(|radius| radius.requests).flat_map(|radius| &radius.servers) {
-        // Without a way to it there is none from it either.
+        // A server without a route cannot reach this node either.
         if let Ok(local) = connect(server).await.and_then(|socket| socket.local_addr()) {
             own.insert(local.ip());
         }
@@ -114,26 +116,26 @@ async fn own_addresses(gateway: &Gateway) -> BTreeSet<IpAddr> {
     own
 }
 
-/// Until the address is gone.
-async fn listen<S: Sessions>(socket: UdpSocket, local: IpAddr, desk: Arc<Desk<S>>) {
+/// Serves requests until the socket fails or the task is aborted.
+async fn listen<S: Sessions>(socket: UdpSocket, local: IpAddr, handler: Arc<RequestHandler<S>>) {
     let socket = Arc::new(socket);
-    let (mut under_way, mut buffer) = (JoinSet::new(), vec![0; PACKET_LEN_MAX]);
+    let (mut in_progress, mut buffer) = (JoinSet::new(), vec![0; PACKET_LEN_MAX]);
     while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-        while under_way.try_join_next().is_some() {}
-        let answer = match desk.look(&buffer[..length], from) {
-            Ok(Next::Answer(answer)) => answer,
-            Ok(Next::Wait) => continue,
-            Ok(Next::Do(demand, radius)) => {
-                let (desk, socket) = (desk.clone(), socket.clone());
-                under_way.spawn(async move {
-                    let answer = desk.carry_out(&demand, &radius, local).await;
-                    // Who does not get it asks again.
+        while in_progress.try_join_next().is_some() {}
+        let answer = match handler.validate(&buffer[..length], from) {
+            Ok(Disposition::Respond(answer)) => answer,
+            Ok(Disposition::Wait) => continue,
+            Ok(Disposition::Execute(demand, radius)) => {
+                let (handler, socket) = (handler.clone(), socket.clone());
+                in_progress.spawn(async move {
+                    let answer = handler.execute(&demand, &radius, local).await;
+                    // If the response is lost, the server retransmits.
                     let _ = socket.send_to(&answer, from).await;
                 });
                 continue;
             }
             Err(stray) => {
-                desk.observe.metrics().esp_dropped(stray.label(), 1);
+                handler.observe.metrics().esp_dropped(stray.label(), 1);
                 continue;
             }
         };
@@ -141,73 +143,80 @@ async fn listen<S: Sessions>(socket: UdpSocket, local: IpAddr, desk: Arc<Desk<S>
     }
 }
 
-/// Where requests are judged, whatever address they come to.
-struct Desk<S> {
+/// Validates and executes requests for all listeners.
+struct RequestHandler<S> {
     sessions: Arc<S>,
     gateway: CurrentGateway,
     observe: Observe,
-    /// What sessions are stamped by.
-    calendar: Calendar,
-    /// By what only copies of a request have in common.
-    seen: Mutex<HashMap<[u8; AUTHENTICATOR_LEN], Seen>>,
+    /// The clock that timestamps sessions.
+    cluster_clock: ClusterClock,
+    /// Recent requests by Request Authenticator, which only retransmissions share.
+    seen: Mutex<HashMap<[u8; AUTHENTICATOR_LEN], SeenRequest>>,
 }
 
-struct Seen {
+struct SeenRequest {
     at: Instant,
-    /// `None`: it is being worked on.
-    answer: Option<Vec<u8>>,
+    /// `None` while the request is in progress.
+    response: Option<Vec<u8>>,
 }
 
-enum Next {
-    Answer(Vec<u8>),
-    /// The answer comes when the first copy is done.
+enum Disposition {
+    Respond(Vec<u8>),
+    /// A retransmission of a request in progress. The original's response will answer it.
     Wait,
-    Do(Box<Demand>, Arc<Radius>),
+    Execute(Box<DynamicRequest>, Arc<Radius>),
 }
 
-impl<S: Sessions> Desk<S> {
-    fn new(sessions: Arc<S>, gateway: CurrentGateway, observe: Observe, calendar: Calendar) -> Desk<S> {
-        Desk { sessions, gateway, observe, calendar, seen: Mutex::default() }
+impl<S: Sessions> RequestHandler<S> {
+    fn new(
+        sessions: Arc<S>,
+        gateway: CurrentGateway,
+        observe: Observe,
+        cluster_clock: ClusterClock,
+    ) -> RequestHandler<S> {
+        RequestHandler { sessions, gateway, observe, cluster_clock, seen: Mutex::default() }
     }
 
     //= RA-12
     //= RA-15
-    fn look(&self, datagram: &[u8], from: SocketAddr) -> Result<Next, Stray> {
+    fn validate(&self, datagram: &[u8], from: SocketAddr) -> Result<Disposition, DiscardReason> {
         let gateway = self.gateway.load();
-        let may = |radius: &&Arc<Radius>| {
+        let is_authorized = |radius: &&Arc<Radius>| {
             radius.requests && radius.servers.iter().any(|server| server.ip() == from.ip())
         };
-        // Servers at one address may stand for several sections, each with a secret.
-        let mut opened = Err(Stray::Stranger);
-        for radius in gateway.radius.iter().filter(may) {
-            opened = Demand::open_ignoring(datagram, &radius.secret, &radius.restrictions.ignored)
+        // Several sections, each with its own secret, may name the same server address.
+        let mut opened = Err(DiscardReason::UnknownSender);
+        for radius in gateway.radius.iter().filter(is_authorized) {
+            opened = DynamicRequest::open_ignoring(datagram, &radius.secret, &radius.restrictions.ignored)
                 .map(|demand| (demand, radius.clone()));
             if opened.is_ok() {
                 break;
             }
         }
         let (demand, radius) = opened?;
-        let now = self.calendar.utc();
-        if demand.at.is_some_and(|at| u128::from(at.0.abs_diff(now.0)) > WINDOW.as_millis()) {
-            return Err(Stray::Stale);
+        let now = self.cluster_clock.utc();
+        if demand.at.is_some_and(|at| u128::from(at.0.abs_diff(now.0)) > REPLAY_WINDOW.as_millis()) {
+            return Err(DiscardReason::Stale);
         }
         let mut seen = self.lock();
-        if let Some(known) = seen.get(&demand.authenticator()).filter(|seen| seen.at.elapsed() < WINDOW) {
-            return Ok(known.answer.clone().map_or(Next::Wait, Next::Answer));
+        if let Some(known) =
+            seen.get(&demand.authenticator()).filter(|seen| seen.at.elapsed() < REPLAY_WINDOW)
+        {
+            return Ok(known.response.clone().map_or(Disposition::Wait, Disposition::Respond));
         }
-        seen.retain(|_, seen| seen.at.elapsed() < WINDOW);
-        let under_way = seen.values().filter(|seen| seen.answer.is_none()).count();
-        if seen.len() >= SEEN_MAX || under_way >= UNDER_WAY_MAX {
-            return Ok(Next::Answer(answer(&demand, Err(Cause::ResourcesUnavailable))));
+        seen.retain(|_, seen| seen.at.elapsed() < REPLAY_WINDOW);
+        let in_progress = seen.values().filter(|seen| seen.response.is_none()).count();
+        if seen.len() >= CACHED_MAX || in_progress >= IN_PROGRESS_MAX {
+            return Ok(Disposition::Respond(encode_response(&demand, Err(Cause::ResourcesUnavailable))));
         }
-        seen.insert(demand.authenticator(), Seen { at: Instant::now(), answer: None });
-        Ok(Next::Do(Box::new(demand), radius))
+        seen.insert(demand.authenticator(), SeenRequest { at: Instant::now(), response: None });
+        Ok(Disposition::Execute(Box::new(demand), radius))
     }
 
-    /// The answer, which is that of all copies from now on.
-    async fn carry_out(&self, demand: &Demand, radius: &Radius, local: IpAddr) -> Vec<u8> {
-        let done = match &demand.order {
-            Ok(order) => self.obey(order, demand.at, radius, local).await,
+    /// Executes a request. Returns the response and caches it for retransmissions.
+    async fn execute(&self, demand: &DynamicRequest, radius: &Radius, local: IpAddr) -> Vec<u8> {
+        let done = match &demand.command {
+            Ok(order) => self.apply(order, demand.at, radius, local).await,
             Err(cause) => Err(*cause),
         };
         if !demand.unsupported.is_empty() {
@@ -218,36 +227,37 @@ impl<S: Sessions> Desk<S> {
                 "RADIUS request refused: unsupported attributes"
             );
         }
-        let wish = demand.order.as_ref().ok().map(|order| order.wish);
-        tracing::info!(radius = radius.name, ?wish, refused = ?done.err(), "a RADIUS server has asked for something");
-        let answer = answer(demand, done);
+        let wish = demand.command.as_ref().ok().map(|order| order.action);
+        tracing::info!(radius = radius.name, ?wish, refused = ?done.err(), "RADIUS dynamic authorization request handled");
+        let answer = encode_response(demand, done);
         if let Some(seen) = self.lock().get_mut(&demand.authenticator()) {
-            seen.answer = Some(answer.clone());
+            seen.response = Some(answer.clone());
         }
         answer
     }
 
     //= RA-13
     //= RA-15
-    async fn obey(
+    async fn apply(
         &self,
-        order: &Order,
+        order: &DynamicCommand,
         made_at: Option<Millis>,
         radius: &Radius,
         local: IpAddr,
     ) -> Result<(), Cause> {
-        let by_id = order.of.session.is_some();
-        if made_at.is_none() && !(by_id && order.wish == Wish::Disconnect) {
+        let by_id = order.sessions.session.is_some();
+        if made_at.is_none() && !(by_id && order.action == DynamicAction::Disconnect) {
             return Err(Cause::MissingAttribute);
         }
         let ours = self.gateway.load().addresses.clone();
-        if !order.of.gateway_addresses.iter().all(|address| *address == local || ours.contains(address)) {
+        if !order.sessions.gateway_addresses.iter().all(|address| *address == local || ours.contains(address))
+        {
             return Err(Cause::OtherGateway);
         }
         let found = self.sessions.find(&|record| {
             record.session.as_ref().is_some_and(|session| {
-                let existed = by_id || made_at.is_some_and(|at| session.since <= at.after(CLOCKS_MS));
-                session.radius == radius.name && existed && order.of.fits(record, session)
+                let existed = by_id || made_at.is_some_and(|at| session.since <= at.after(CLOCK_SKEW_MS));
+                session.radius == radius.name && existed && order.sessions.matches(record, session)
             })
         });
         if found.is_empty() {
@@ -256,37 +266,37 @@ impl<S: Sessions> Desk<S> {
         if found.iter().any(|(_, served)| !served) {
             return Err(Cause::ResourcesUnavailable);
         }
-        let each = found.iter().map(|(record, _)| self.obey_for(order.wish, record.spi));
+        let each = found.iter().map(|(record, _)| self.apply_to_session(order.action, record.spi));
         join_all(each).await.into_iter().collect()
     }
 
-    async fn obey_for(&self, wish: Wish, spi: Spi) -> Result<(), Cause> {
+    async fn apply_to_session(&self, wish: DynamicAction, spi: Spi) -> Result<(), Cause> {
         let (done, cause) = match wish {
-            Wish::Disconnect => (self.sessions.end(spi).await, Cause::SessionNotRemovable),
-            Wish::Last(seconds) => {
-                let until = self.calendar.utc().after(u64::from(seconds) * 1_000);
-                (self.sessions.limit(spi, until).await, Cause::ResourcesUnavailable)
+            DynamicAction::Disconnect => (self.sessions.disconnect(spi).await, Cause::SessionNotRemovable),
+            DynamicAction::SetTimeout(seconds) => {
+                let until = self.cluster_clock.utc().after(u64::from(seconds) * 1_000);
+                (self.sessions.set_session_end(spi, until).await, Cause::ResourcesUnavailable)
             }
         };
         match done {
             Ok(()) => Ok(()),
-            // Its client was faster.
-            Err(fault) if fault.exit == Exit::NotFound && wish == Wish::Disconnect => Ok(()),
-            Err(fault) => {
-                tracing::warn!(%spi, why = fault.why, "a RADIUS server does not get what it wants: {}", fault.what);
+            // The client has already disconnected.
+            Err(error) if error.exit == Exit::NotFound && wish == DynamicAction::Disconnect => Ok(()),
+            Err(error) => {
+                tracing::warn!(%spi, why = error.why, "RADIUS dynamic authorization request failed: {}", error.what);
                 Err(cause)
             }
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<[u8; AUTHENTICATOR_LEN], Seen>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<[u8; AUTHENTICATOR_LEN], SeenRequest>> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Where what must go back leaves no room for an answer, an empty datagram: nobody takes it for one.
-fn answer(demand: &Demand, done: Result<(), Cause>) -> Vec<u8> {
-    demand.answer(done).unwrap_or_default()
+/// Encodes the response. If the echoed attributes leave no room, returns an empty datagram, which servers ignore.
+fn encode_response(demand: &DynamicRequest, done: Result<(), Cause>) -> Vec<u8> {
+    demand.respond(done).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -299,7 +309,7 @@ mod tests {
     use ipsec::types::Epoch;
 
     use super::*;
-    use crate::error::Fault;
+    use crate::error::UserError;
     use crate::io::clock::{Clock, SystemClock};
     use crate::segment::tests::established;
 
@@ -308,34 +318,34 @@ mod tests {
     const DISCONNECT: u8 = 40;
     const CHANGE: u8 = 43;
 
-    /// One session, which can be ended as often as somebody wants it.
-    struct Anna {
+    /// A single session that can be disconnected repeatedly.
+    struct FakeSessions {
         record: Arc<IkeRecord>,
         served: bool,
         ended: AtomicUsize,
         limited: Mutex<Vec<Millis>>,
     }
 
-    impl Sessions for Anna {
+    impl Sessions for FakeSessions {
         fn find(&self, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
             Some((self.record.clone(), self.served)).into_iter().filter(|(record, _)| fits(record)).collect()
         }
 
-        async fn end(&self, _: Spi) -> Answer<()> {
+        async fn disconnect(&self, _: Spi) -> ControlResult<()> {
             match self.ended.fetch_add(1, Ordering::Relaxed) {
                 0 => Ok(()),
-                1 => Err(Fault::not_found("no SA")),
-                _ => Err(Fault::no_quorum("nobody can")),
+                1 => Err(UserError::not_found("no SA")),
+                _ => Err(UserError::no_quorum("no quorum")),
             }
         }
 
-        async fn limit(&self, _: Spi, until: Millis) -> Answer<()> {
+        async fn set_session_end(&self, _: Spi, until: Millis) -> ControlResult<()> {
             self.limited.lock().unwrap().push(until);
             Ok(())
         }
     }
 
-    fn desk(served: bool) -> Desk<Anna> {
+    fn new_handler(served: bool) -> RequestHandler<FakeSessions> {
         let session = Session {
             id: Spi(0x0700_0000_0000_0001),
             epoch: Epoch(1),
@@ -363,8 +373,8 @@ mod tests {
             vec![radius("quiet", "quiet", false), radius("lab", "lab", true), radius("corp", "corp", true)];
         let addresses = vec!["192.0.2.1".parse().unwrap()];
         gateway.enforce(Arc::new(Gateway { revision: 1, radius, addresses, ..Gateway::default() }));
-        let anna = Anna { record, served, ended: AtomicUsize::new(0), limited: Mutex::default() };
-        Desk::new(Arc::new(anna), gateway, Observe::new(), Calendar::default())
+        let sessions = FakeSessions { record, served, ended: AtomicUsize::new(0), limited: Mutex::default() };
+        RequestHandler::new(Arc::new(sessions), gateway, Observe::new(), ClusterClock::default())
     }
 
     fn request(id: u8, code: u8, attributes: &[(u8, &[u8])], secret: &str) -> Vec<u8> {
@@ -373,16 +383,21 @@ mod tests {
             .flat_map(|(kind, value)| [&[*kind, 2 + value.len() as u8], *value].concat())
             .collect();
         let head = [code, id, 0, 20 + attributes.len() as u8];
-        let proof = md5(&[&head, &[0; 16], &attributes, secret.as_bytes()]);
-        [&head[..], &proof, &attributes].concat()
+        let authenticator = md5(&[&head, &[0; 16], &attributes, secret.as_bytes()]);
+        [&head[..], &authenticator, &attributes].concat()
     }
 
-    /// What is answered: the code, and the cause where there is one.
-    async fn ask(desk: &Desk<Anna>, request: &[u8]) -> Result<(u8, u32), Stray> {
-        let answer = match desk.look(request, SERVER.parse().unwrap())? {
-            Next::Answer(answer) => answer,
-            Next::Wait => return Ok((0, 0)),
-            Next::Do(demand, radius) => desk.carry_out(&demand, &radius, LOCAL.parse().unwrap()).await,
+    /// Returns the response code and the Error-Cause, or 0 if there is none.
+    async fn exchange(
+        handler: &RequestHandler<FakeSessions>,
+        request: &[u8],
+    ) -> Result<(u8, u32), DiscardReason> {
+        let answer = match handler.validate(request, SERVER.parse().unwrap())? {
+            Disposition::Respond(answer) => answer,
+            Disposition::Wait => return Ok((0, 0)),
+            Disposition::Execute(demand, radius) => {
+                handler.execute(&demand, &radius, LOCAL.parse().unwrap()).await
+            }
         };
         let cause = answer.get(40..44).map_or(0, |cause| u32::from_be_bytes(cause.try_into().unwrap()));
         Ok((answer[0], cause))
@@ -398,54 +413,58 @@ mod tests {
     //= test RA-12
     //= test RA-15
     #[tokio::test]
-    async fn strangers_and_old_requests_get_no_answer() {
-        let desk = desk(true);
+    async fn unauthorized_and_stale_requests_get_no_response() {
+        let handler = new_handler(true);
         let good = request(1, DISCONNECT, &[ID], "corp");
-        let elsewhere = desk.look(&good, "10.10.0.6:3799".parse().unwrap()).map(drop);
-        assert_eq!(elsewhere, Err(Stray::Stranger));
+        let elsewhere = handler.validate(&good, "10.10.0.6:3799".parse().unwrap()).map(drop);
+        assert_eq!(elsewhere, Err(DiscardReason::UnknownSender));
         for secret in ["guessed", "quiet"] {
-            assert_eq!(ask(&desk, &request(1, DISCONNECT, &[ID], secret)).await, Err(Stray::Forged));
+            assert_eq!(
+                exchange(&handler, &request(1, DISCONNECT, &[ID], secret)).await,
+                Err(DiscardReason::Forged)
+            );
         }
         for ago in [301, -302] {
             let old = request(1, DISCONNECT, &[ID, (55, &seconds(ago))], "corp");
-            assert_eq!(ask(&desk, &old).await, Err(Stray::Stale), "{ago} seconds");
+            assert_eq!(exchange(&handler, &old).await, Err(DiscardReason::Stale), "{ago} seconds");
         }
-        assert_eq!(desk.sessions.ended.load(Ordering::Relaxed), 0);
-        // Another section knows the server too, and not the session.
-        assert_eq!(ask(&desk, &request(1, DISCONNECT, &[ID], "lab")).await, Ok((42, 503)));
+        assert_eq!(handler.sessions.ended.load(Ordering::Relaxed), 0);
+        // Another section names the same server but did not admit the session.
+        assert_eq!(exchange(&handler, &request(1, DISCONNECT, &[ID], "lab")).await, Ok((42, 503)));
     }
 
     //= test RA-13
     //= test RA-15
     #[tokio::test]
-    async fn a_request_is_done_once_and_its_copies_have_its_answer() {
-        let desk = desk(true);
+    async fn retransmissions_get_cached_response() {
+        let handler = new_handler(true);
         let first = request(1, DISCONNECT, &[USER, (55, &seconds(0))], "corp");
-        let Ok(Next::Do(demand, radius)) = desk.look(&first, SERVER.parse().unwrap()) else {
-            panic!("is it new?")
+        let Ok(Disposition::Execute(demand, radius)) = handler.validate(&first, SERVER.parse().unwrap())
+        else {
+            panic!("expected a new request")
         };
-        assert_eq!(ask(&desk, &first).await, Ok((0, 0)), "a copy waits for the first");
-        desk.carry_out(&demand, &radius, LOCAL.parse().unwrap()).await;
+        assert_eq!(exchange(&handler, &first).await, Ok((0, 0)), "a retransmission waits for the original");
+        handler.execute(&demand, &radius, LOCAL.parse().unwrap()).await;
         for _ in 0..3 {
-            assert_eq!(ask(&desk, &first).await, Ok((41, 0)));
+            assert_eq!(exchange(&handler, &first).await, Ok((41, 0)));
         }
-        assert_eq!(desk.sessions.ended.load(Ordering::Relaxed), 1);
-        // Who has gone by himself is gone; whom nobody can end is not.
-        assert_eq!(ask(&desk, &request(2, DISCONNECT, &[ID], "corp")).await, Ok((41, 0)));
-        assert_eq!(ask(&desk, &request(3, DISCONNECT, &[ID], "corp")).await, Ok((42, 504)));
+        assert_eq!(handler.sessions.ended.load(Ordering::Relaxed), 1);
+        // A session that has already ended gets an ACK; one that cannot be ended gets a NAK.
+        assert_eq!(exchange(&handler, &request(2, DISCONNECT, &[ID], "corp")).await, Ok((41, 0)));
+        assert_eq!(exchange(&handler, &request(3, DISCONNECT, &[ID], "corp")).await, Ok((42, 504)));
     }
 
     #[tokio::test]
-    async fn why_a_server_does_not_get_what_it_wants() {
+    async fn rejected_requests_carry_error_cause() {
         let (now, before) = (seconds(0), seconds(100));
         let (now, before) = ((55, &now[..]), (55, &before[..]));
         let (timeout, eva) = ((27, &[0, 0, 0, 60][..]), (1, &b"eva"[..]));
         let (service, own) = ((4, &[192, 0, 2, 1][..]), (4, &[10, 10, 0, 11][..]));
         let other = (4, &[192, 0, 2, 9][..]);
         for (code, attributes, answered) in [
-            // It would end whatever session he has by the time that somebody repeats it.
+            // Without a timestamp, a replay would end the user's later sessions.
             (DISCONNECT, vec![USER], (42, 402)),
-            // That one has ended: this one is younger.
+            // The session is newer than the request.
             (DISCONNECT, vec![USER, before], (42, 503)),
             (DISCONNECT, vec![USER, now, other], (42, 403)),
             (DISCONNECT, vec![eva, now], (42, 503)),
@@ -454,18 +473,18 @@ mod tests {
             (CHANGE, vec![ID, timeout, now, service], (44, 0)),
             (CHANGE, vec![ID, timeout, now, own], (44, 0)),
         ] {
-            let desk = desk(true);
+            let handler = new_handler(true);
             assert_eq!(
-                ask(&desk, &request(1, code, &attributes, "corp")).await,
+                exchange(&handler, &request(1, code, &attributes, "corp")).await,
                 Ok(answered),
                 "{attributes:?}"
             );
-            let limited = desk.sessions.limited.lock().unwrap().clone();
+            let limited = handler.sessions.limited.lock().unwrap().clone();
             assert_eq!(limited.len(), usize::from(answered.0 == 44));
             assert!(limited.iter().all(|until| until.since(SystemClock.utc()) / 1_000 >= 58));
-            assert_eq!(desk.sessions.ended.load(Ordering::Relaxed), 0);
+            assert_eq!(handler.sessions.ended.load(Ordering::Relaxed), 0);
         }
-        let orphaned = desk(false);
-        assert_eq!(ask(&orphaned, &request(1, DISCONNECT, &[ID], "corp")).await, Ok((42, 506)));
+        let orphaned = new_handler(false);
+        assert_eq!(exchange(&orphaned, &request(1, DISCONNECT, &[ID], "corp")).await, Ok((42, 506)));
     }
 }

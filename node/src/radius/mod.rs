@@ -1,15 +1,15 @@
-//! RADIUS servers, asked over UDP (RFC 2865, 2.4 and 2.5): one after the other, each a few times.
+//! The RADIUS client (RFC 2865, 2.4 and 2.5): tries the servers in order over UDP, with retransmissions to each.
 //!
 //! ```text
-//!   segment ── Question ──> ask ── the same octets, again and again ──> server 1, silent
-//!           <─── answer ───     ── another request ───────────────────> server 2 ──> proved, or a counted drop
+//!   segment ── request ──> authenticate ── identical retransmissions ──> server 1, silent
+//!           <─ response ──              ── new request ────────────────> server 2 ──> verified, or a counted drop
 //! ```
 //!
-//! What they are told of sessions (`accounts`) goes the same way, to the next port, until one has confirmed it. What they want by
-//! themselves comes to `dynamic`, and `limit` does it.
+//! Accounting requests (`segment::accounting`) are sent the same way, to the next port, until a server confirms them.
+//! Requests initiated by servers arrive in `dynamic` and are executed by `session_timeout`.
 //!
-//! Each request has a socket of its own: a port that a stranger has to guess, which takes what comes from that server only.
-//! Who was silent is asked last for a while, so that one user waits for a dead server, and not all.
+//! Each request uses its own connected socket, so an attacker must guess the port and spoof the server's address. A
+//! silent server is tried last for a while, so that only one user waits for a dead server.
 
 pub mod account;
 pub mod dynamic;
@@ -21,105 +21,120 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crypto::rng::{OsRng, Rng};
-use ipsec::ike::{NoAnswer, Question};
+use ipsec::ike::{RadiusQuery, RadiusQueryError};
 use ipsec::policy::Radius;
-use ipsec::radius::{AUTHENTICATOR_LEN, Accounting, Answer, PACKET_LEN_MAX, Reply, Request};
+use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::observe::Observe;
 
-/// Questions under way; who comes after them has to ask again.
-const QUESTIONS_MAX: usize = 256;
+/// Maximum concurrent Access-Requests. Further clients have to retry.
+const ACCESS_REQUESTS_MAX: usize = 256;
 
-/// Things that servers are told of sessions at a time: after a takeover there are many.
-const TELLING_MAX: usize = 64;
+/// Maximum concurrent Accounting-Requests. A takeover causes many at once.
+const ACCOUNTING_REQUESTS_MAX: usize = 64;
 
-/// How long to wait before all servers are told once more; twice as long each time.
-const TELL_AGAIN_FIRST: Duration = Duration::from_secs(1);
-const TELL_AGAIN_LAST: Duration = Duration::from_secs(60);
+/// Delay before an accounting request is retried on all servers. It doubles after each round.
+const ACCOUNTING_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const ACCOUNTING_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// How often a request is sent in the time that its server has.
+/// Transmissions of a request within one server's timeout.
 const TRIES: u32 = 3;
 
-/// How long a server that was silent is asked after all others.
-const LAST_FOR: Duration = Duration::from_secs(60);
+/// Time during which a silent server is tried last.
+const DEAD_TIME: Duration = Duration::from_secs(60);
 
-/// Clones are one.
+/// A RADIUS client that tracks unresponsive servers. Clones share state.
 #[derive(Clone, Debug)]
-pub struct Servers(Arc<Shared>);
+pub struct RadiusClient(Arc<ClientInner>);
 
 #[derive(Debug)]
-struct Shared {
-    room: Semaphore,
-    telling: Semaphore,
-    /// Since when.
+struct ClientInner {
+    access_permits: Semaphore,
+    accounting_permits: Semaphore,
+    /// Unresponsive servers, with the time of their latest failure.
     silent: Mutex<HashMap<SocketAddr, Instant>>,
     observe: Observe,
 }
 
-impl Servers {
-    pub fn new(observe: Observe) -> Servers {
-        let (room, telling) = (Semaphore::new(QUESTIONS_MAX), Semaphore::new(TELLING_MAX));
-        Servers(Arc::new(Shared { room, telling, silent: Mutex::default(), observe }))
+impl RadiusClient {
+    pub fn new(observe: Observe) -> RadiusClient {
+        let (permits, accounting_permits) =
+            (Semaphore::new(ACCESS_REQUESTS_MAX), Semaphore::new(ACCOUNTING_REQUESTS_MAX));
+        RadiusClient(Arc::new(ClientInner {
+            access_permits: permits,
+            accounting_permits,
+            silent: Mutex::default(),
+            observe,
+        }))
     }
 
-    /// Which server says what to a message of EAP.
+    /// Relays an EAP message in an Access-Request. Returns the responding server and its response.
     //= RA-10
-    pub async fn ask(&self, question: &Question) -> Result<(SocketAddr, Answer), NoAnswer> {
-        let Ok(_room) = self.0.room.try_acquire() else { return Err(NoAnswer::Overload) };
-        let Question { radius, access, server, .. } = question;
+    pub async fn authenticate(
+        &self,
+        query: &RadiusQuery,
+    ) -> Result<(SocketAddr, AccessResponse), RadiusQueryError> {
+        let Ok(_room) = self.0.access_permits.try_acquire() else { return Err(RadiusQueryError::Overload) };
+        let RadiusQuery { radius, access, server, .. } = query;
         let order = server.map_or_else(|| self.in_order(radius.servers.clone()), |server| vec![server]);
         for server in order {
             let mut authenticator = [0; AUTHENTICATOR_LEN];
             OsRng.fill(&mut authenticator);
             let request = access.request(identifier(), authenticator, &radius.secret);
-            let request = request.map_err(|_| NoAnswer::TooLong)?;
-            let answer =
-                self.exchange(server, &request, radius.timeout_ms, |reply| Answer::from(&reply)).await;
+            let request = request.map_err(|_| RadiusQueryError::TooLong)?;
+            let answer = self
+                .exchange(server, &request, radius.timeout_ms, |reply| AccessResponse::from(&reply))
+                .await;
             if let Some(answer) = answer {
                 return Ok((server, answer));
             }
         }
-        Err(NoAnswer::Silent)
+        Err(RadiusQueryError::Timeout)
     }
 
-    /// Until a server has confirmed it. False: none has, and nobody would want to know any more.
+    /// Sends an Accounting-Request until a server confirms it. Returns `false` if none does within `retry_for`.
     //= RA-7
-    pub async fn tell(&self, radius: &Radius, accounting: &Accounting, patience: Duration) -> bool {
+    pub async fn send_accounting(
+        &self,
+        radius: &Radius,
+        accounting: &Accounting,
+        retry_for: Duration,
+    ) -> bool {
         let servers = radius.servers.iter().map(|server| SocketAddr::new(server.ip(), server.port() + 1));
         let servers: Vec<SocketAddr> = servers.collect();
-        let (begun, mut wait) = (Instant::now(), TELL_AGAIN_FIRST);
+        let (start, mut wait) = (Instant::now(), ACCOUNTING_BACKOFF_MIN);
         loop {
-            // Closed by nobody.
-            let room = self.0.telling.acquire().await;
+            // The semaphore is never closed.
+            let permits = self.0.accounting_permits.acquire().await;
             for server in self.in_order(servers.clone()) {
-                let late_s = u32::try_from(begun.elapsed().as_secs()).unwrap_or(u32::MAX);
-                let Ok(request) = accounting.request(identifier(), late_s, &radius.secret) else {
+                let delay_s = u32::try_from(start.elapsed().as_secs()).unwrap_or(u32::MAX);
+                let Ok(request) = accounting.request(identifier(), delay_s, &radius.secret) else {
                     return false;
                 };
                 if self.exchange(server, &request, radius.timeout_ms, |_| ()).await.is_some() {
                     return true;
                 }
             }
-            drop(room);
-            if begun.elapsed() + wait > patience {
+            drop(permits);
+            if start.elapsed() + wait > retry_for {
                 return false;
             }
             tokio::time::sleep(wait).await;
-            wait = (2 * wait).min(TELL_AGAIN_LAST);
+            wait = (2 * wait).min(ACCOUNTING_BACKOFF_MAX);
         }
     }
 
-    /// As they were given, but those last that were silent.
+    /// Returns the servers in configured order, with recently silent ones last.
     fn in_order(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        servers.sort_by_key(|server| silent.get(server).is_some_and(|since| since.elapsed() < LAST_FOR));
+        servers.sort_by_key(|server| silent.get(server).is_some_and(|since| since.elapsed() < DEAD_TIME));
         servers
     }
 
-    /// What one server answers, if it does.
+    /// Returns one server's response, if any, and records whether the server is responsive.
     async fn exchange<T>(
         &self,
         server: SocketAddr,
@@ -127,35 +142,35 @@ impl Servers {
         timeout_ms: u64,
         read: impl Fn(Reply<'_>) -> T,
     ) -> Option<T> {
-        let answer = self.converse(server, request, Duration::from_millis(timeout_ms), read).await;
+        let answer = self.send_with_retries(server, request, Duration::from_millis(timeout_ms), read).await;
         let why = match &answer {
-            Ok(_) => "it is silent".to_owned(),
+            Ok(_) => "timed out".to_owned(),
             Err(error) => error.to_string(),
         };
         let answer = answer.ok().flatten();
         let mut silent = self.0.silent.lock().unwrap_or_else(PoisonError::into_inner);
         if answer.is_some() {
             if silent.remove(&server).is_some() {
-                tracing::info!(%server, "the RADIUS server answers again");
+                tracing::info!(%server, "RADIUS server is responding again");
             }
         } else if silent.insert(server, Instant::now()).is_none() {
-            tracing::warn!(%server, why, "a RADIUS server does not answer");
+            tracing::warn!(%server, why, "RADIUS server is not responding");
         }
         answer
     }
 
-    async fn converse<T>(
+    async fn send_with_retries<T>(
         &self,
         server: SocketAddr,
         request: &Request,
-        within: Duration,
+        timeout: Duration,
         read: impl Fn(Reply<'_>) -> T,
     ) -> io::Result<Option<T>> {
         let socket = connect(server).await?;
         let mut buffer = vec![0; PACKET_LEN_MAX];
         for _ in 0..TRIES {
             socket.send(request.octets()).await?;
-            let deadline = Instant::now() + within / TRIES;
+            let deadline = Instant::now() + timeout / TRIES;
             while let Ok(received) = timeout_at(deadline, socket.recv(&mut buffer)).await {
                 match request.open(&buffer[..received?]) {
                     Ok(reply) => return Ok(Some(read(reply))),
@@ -167,7 +182,7 @@ impl Servers {
     }
 }
 
-/// At a port of its own, and at the address from which the server is reached.
+/// Connects a socket from an ephemeral port and the local address that routes to `server`.
 async fn connect(server: SocketAddr) -> io::Result<UdpSocket> {
     let any: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

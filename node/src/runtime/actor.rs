@@ -1,9 +1,9 @@
-//! The whole actor framework: a named task with a bounded mailbox, and what its end means.
+//! The actor framework: named tasks with bounded mailboxes, and the handling of their exit.
 //!
-//! An actor is an async function that owns its state and reads messages until there are none. Its name is in every
-//! report about it. When it ends without being told to, or panics, the process ends: a node that is half alive is
-//! worse than one that is gone, because its peers can take over only the latter. The exception are the actors of
-//! segments (`roster`): theirs start again under a new epoch, and send nothing before.
+//! An actor is an async function that owns its state and reads messages until its mailbox closes. Its name appears in
+//! every log line about it. If it panics or exits unexpectedly, the process exits: peers can take over from a dead
+//! node, but not from a partly working one. Segment actors are the exception (`segment::supervisor`): they restart with
+//! a new epoch and send nothing until then.
 
 use std::future::Future;
 
@@ -24,19 +24,19 @@ impl<M> Clone for Mailbox<M> {
     }
 }
 
-/// No room, or nobody there any more. The message comes back.
+/// A message returned because the mailbox is full or closed.
 #[derive(Debug)]
 pub struct Undelivered<M>(pub M);
 
 impl<M> Mailbox<M> {
-    /// A mailbox for `bound` messages, and its reading end.
+    /// Creates a mailbox for `bound` messages, and its receiver.
     pub fn new(name: &'static str, bound: usize) -> (Mailbox<M>, mpsc::Receiver<M>) {
         let (sender, receiver) = mpsc::channel(bound);
         (Mailbox { name, sender }, receiver)
     }
 
-    /// For what may be lost under load: datagrams. The caller counts it.
-    pub fn offer(&self, message: M) -> Result<(), Undelivered<M>> {
+    /// Sends without waiting, for messages that may be dropped under load, such as datagrams. The caller counts drops.
+    pub fn try_send(&self, message: M) -> Result<(), Undelivered<M>> {
         self.sender.try_send(message).map_err(|error| match error {
             mpsc::error::TrySendError::Full(message) | mpsc::error::TrySendError::Closed(message) => {
                 Undelivered(message)
@@ -44,7 +44,7 @@ impl<M> Mailbox<M> {
         })
     }
 
-    /// For what must arrive: waits for room. False: the actor is gone.
+    /// Sends a message, waiting for room. Returns false if the actor has exited.
     pub async fn send(&self, message: M) -> bool {
         self.sender.send(message).await.is_ok()
     }
@@ -53,7 +53,7 @@ impl<M> Mailbox<M> {
         self.name
     }
 
-    /// Messages that wait.
+    /// Returns the number of queued messages.
     pub fn len(&self) -> usize {
         self.sender.max_capacity() - self.sender.capacity()
     }
@@ -63,26 +63,30 @@ impl<M> Mailbox<M> {
     }
 }
 
-/// Runs an actor whose end is the end of the process, unless the process is being stopped.
-pub fn spawn_vital<F>(name: &'static str, stop: watch::Receiver<bool>, actor: F) -> JoinHandle<()>
+/// Spawns an actor whose exit terminates the process, unless the process is already stopping.
+pub fn spawn_critical<F>(name: &'static str, stop: watch::Receiver<bool>, actor: F) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    watched(name, stop, Box::pin(actor))
+    spawn_supervised(name, stop, Box::pin(actor))
 }
 
-/// For all actors alike: a compiler that makes this anew for each of them takes a tenth more time for the whole crate.
-fn watched(name: &'static str, stop: watch::Receiver<bool>, actor: BoxFuture<'static, ()>) -> JoinHandle<()> {
+/// Not generic, because monomorphizing this for each actor adds a tenth to the crate's compile time.
+fn spawn_supervised(
+    name: &'static str,
+    stop: watch::Receiver<bool>,
+    actor: BoxFuture<'static, ()>,
+) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let ended = tokio::spawn(actor).await;
+        let result = tokio::spawn(actor).await;
         if *stop.borrow() {
             return;
         }
-        let how = match ended {
+        let how = match result {
             Ok(()) => "ended".to_owned(),
             Err(error) => format!("{error}"),
         };
-        tracing::error!(actor = name, how, "an actor that the node cannot do without is gone");
+        tracing::error!(actor = name, how, "critical actor exited; stopping the node");
         std::process::exit(crate::error::Exit::Failed.code().into());
     })
 }

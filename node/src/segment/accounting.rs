@@ -1,14 +1,14 @@
-//! The sessions of one segment: what the servers that have let their users in are told of them (RFC 2866).
+//! RADIUS accounting (RFC 2866) for the sessions of one segment, sent to the servers that admitted the users.
 //!
 //! ```text
-//!   its record appears ─> Start      now and then ─> Interim-Update      its record closes or is gone ─> Stop
-//!                          at once, and every second: all accounts ──> standby
+//!   record appears ─> Start      periodically ─> Interim-Update      record closes or is removed ─> Stop
+//!                          immediately, and every second: all accounts ──> standby
 //! ```
 //!
-//! A session has one id as long as it lives, whoever owns it. Who takes over a young one tells at once how it goes and begins
-//! none, so that a server also knows it where the Start has died with the owner before. The standby has the accounts as they
-//! were a second ago, and those whose Stop no server has confirmed: a crash costs what was counted since, and a Stop may come
-//! twice rather than never.
+//! A session keeps one id for its lifetime, across owners. A node that takes over a recent session sends an
+//! Interim-Update immediately and no Start, so the server learns of the session even if the Start was lost with the
+//! previous owner. The standby holds the accounts as of one second ago, including those with an unconfirmed Stop. A
+//! crash therefore loses at most the counts since then, and may duplicate a Stop but does not lose it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,51 +18,51 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use ipsec::esp::ChildStats;
 use ipsec::policy::Radius;
-use ipsec::radius::{Moment, Usage};
-use ipsec::record::{Guard, IkeRecord, Phase, Session, Why};
+use ipsec::radius::{StatusType, Usage};
+use ipsec::record::{CloseReason, Guard, IkeRecord, Phase, Session};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use raft::state::{NodeId, State};
 use tokio::task::JoinHandle;
 
-use crate::cluster::rpc::{Asks, Topic};
-use crate::datapath::Handle;
+use crate::cluster::rpc::{Method, Rpc};
+use crate::datapath::DatapathHandle;
 use crate::io::clock::{Clock, SystemClock};
 use crate::radius::account::Account;
-use crate::segment::Shared;
-use crate::segment::migration::Luggage;
+use crate::segment::NodeContext;
+use crate::segment::migration::MigrationStore;
 
-/// How often packets are counted and the standby is told.
-const EVERY_MS: u64 = 1_000;
+/// Interval for reading the counters and updating the standby.
+const SYNC_INTERVAL_MS: u64 = 1_000;
 
-/// What the standby has of an owner who has said nothing for so long is of another time.
-pub const BOOK_MS: u64 = 5 * EVERY_MS;
+/// The standby discards mirrored accounts after this long without an update from the owner.
+pub const MIRRORED_ACCOUNTS_TTL_MS: u64 = 5 * SYNC_INTERVAL_MS;
 
-/// How long the standby may take to answer.
-const WITHIN: Duration = Duration::from_millis(500);
+/// Timeout for the standby's response.
+const SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often servers hear of a session where they say nothing of it, and how often at most (RFC 2869, 5.16).
+/// The Interim-Update interval if the server specifies none, and its minimum (RFC 2869, 5.16).
 const INTERIM_MS: u64 = 600_000;
 const INTERIM_MS_MIN: u64 = 60_000;
 
-/// How long a server is told again and again how a session goes, and that it has ended.
-const PATIENCE: Duration = Duration::from_secs(60);
-const LAST_PATIENCE: Duration = Duration::from_secs(3_600);
+/// Retry periods for Start and Interim-Update, and for Stop.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
+const STOP_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
 
-/// What is on its way through a worker when a child ends is counted, too.
-const SETTLE: Duration = Duration::from_millis(20);
+/// Delay before reading the counters, to include packets still in a worker when a Child SA ends.
+const SETTLE_DELAY: Duration = Duration::from_millis(20);
 
-/// What an owner tells its standby.
+/// An accounting update from an owner to its standby.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Book {
     #[prost(uint32, tag = "1")]
     pub segment: u32,
-    /// There is nothing but what stands here.
+    /// Whether this update replaces all accounts of the segment.
     #[prost(bool, tag = "2")]
     pub whole: bool,
-    /// New ones, and those that have changed.
+    /// New and changed accounts.
     #[prost(message, repeated, tag = "3")]
     pub accounts: Vec<Account>,
-    /// Ended, and confirmed by a server.
+    /// Ids of sessions that have ended and whose Stop was confirmed.
     #[prost(fixed64, repeated, tag = "4")]
     pub over: Vec<u64>,
 }
@@ -70,188 +70,194 @@ pub struct Book {
 #[derive(Clone, PartialEq, prost::Message)]
 struct Kept {}
 
-/// Keeps what other nodes tell this one as their standby.
-pub fn keep(asks: &Asks, luggage: Luggage) {
-    asks.on(Topic::Accounts, move |_, book: Book| {
-        if let Ok(segment) = u8::try_from(book.segment) {
-            luggage.account(Segment(segment), book, SystemClock.now());
+/// Registers the handler that stores the updates that this node receives as a standby.
+pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
+    rpc.register(Method::Accounting, move |_, update: Book| {
+        if let Ok(segment) = u8::try_from(update.segment) {
+            migration_store.update_accounts(Segment(segment), update, SystemClock.now());
         }
         async { Kept {} }
     });
 }
 
-/// Of one segment in one epoch.
+/// The accounting state of one segment in one epoch.
 pub struct Accounts {
     guard: Guard,
-    open: BTreeMap<Spi, Open>,
-    next: Millis,
-    /// What the standby knows.
-    told: BTreeMap<u64, Account>,
-    telling: Option<(NodeId, JoinHandle<bool>)>,
+    sessions: BTreeMap<Spi, TrackedSession>,
+    next_tick_at: Millis,
+    /// The accounts last sent to the standby.
+    synced: BTreeMap<u64, Account>,
+    sync_task: Option<(NodeId, JoinHandle<bool>)>,
 }
 
-struct Open {
+struct TrackedSession {
     account: Account,
     radius: Arc<Radius>,
-    /// The IKE SA that has the session now.
-    holder: Spi,
-    /// What was counted before, and by children that are gone.
-    before: Usage,
+    /// The IKE SA that currently carries the session.
+    ike_spi: Spi,
+    /// Usage counted by previous owners and by deleted Child SAs.
+    base_usage: Usage,
     children: BTreeMap<ChildSpi, Arc<ChildStats>>,
     interim_ms: u64,
-    due: Millis,
-    /// A server is told one thing after the other.
-    telling: Option<JoinHandle<()>>,
-    over: bool,
+    interim_due: Millis,
+    /// The latest request task. Each waits for its predecessor, so requests are sent in order.
+    send_task: Option<JoinHandle<()>>,
+    ended: bool,
 }
 
 impl Accounts {
     pub fn new(guard: Guard) -> Accounts {
-        Accounts { guard, open: BTreeMap::new(), next: Millis(0), told: BTreeMap::new(), telling: None }
+        Accounts {
+            guard,
+            sessions: BTreeMap::new(),
+            next_tick_at: Millis(0),
+            synced: BTreeMap::new(),
+            sync_task: None,
+        }
     }
 
-    /// Goes on where the owner before has ended. `left` is what that one has told of its sessions.
-    pub fn take_up(&mut self, shared: &Shared, state: &State, left: Vec<Account>) {
-        let mut left: BTreeMap<u64, Account> = left.into_iter().map(|it| (it.id, it)).collect();
-        for (record, session) in state.records_of(self.guard.segment).filter_map(live) {
-            let before = left.remove(&session.id.0).map(|account| account.usage());
-            self.look(shared, record, session, before.unwrap_or_default());
+    /// Resumes accounting after a change of owner. `inherited` holds the accounts received from the previous owner.
+    pub fn resume(&mut self, context: &NodeContext, state: &State, inherited: Vec<Account>) {
+        let mut inherited: BTreeMap<u64, Account> = inherited.into_iter().map(|it| (it.id, it)).collect();
+        for (record, session) in state.records_of(self.guard.segment).filter_map(active_session) {
+            let before = inherited.remove(&session.id.0).map(|account| account.usage());
+            self.track(context, record, session, before.unwrap_or_default());
         }
-        // They have ended, and it is not known whether a server has heard of it.
-        for account in left.into_values() {
-            let Some(radius) = servers(shared, &account.radius) else { continue };
+        // The remaining sessions have ended, but their Stop may not have reached a server.
+        for account in inherited.into_values() {
+            let Some(radius) = accounting_servers(context, &account.radius) else { continue };
             let (id, before) = (Spi(account.id), account.usage());
-            let mut open = Open::new(account, radius, before);
-            open.end(shared, None);
-            self.open.insert(id, open);
+            let mut tracked = TrackedSession::new(account, radius, before);
+            tracked.end(context, None);
+            self.sessions.insert(id, tracked);
         }
     }
 
-    /// IKE SAs with sessions that go on, as far as is known here.
-    pub fn holders(&self) -> impl Iterator<Item = Spi> {
-        self.open.values().filter(|open| !open.over).map(|open| open.holder)
+    /// Returns the IKE SAs of the sessions that are active according to the local state.
+    pub fn active_ike_sas(&self) -> impl Iterator<Item = Spi> {
+        self.sessions.values().filter(|tracked| !tracked.ended).map(|tracked| tracked.ike_spi)
     }
 
-    /// A record has changed, or is gone.
-    pub fn follow(&mut self, shared: &Shared, state: &State, spi: Spi) {
-        if let Some((record, session)) = state.record(spi).and_then(live) {
-            return self.look(shared, record, session, Usage::default());
+    /// Handles a changed or removed IKE SA record.
+    pub fn on_record_changed(&mut self, context: &NodeContext, state: &State, spi: Spi) {
+        if let Some((record, session)) = state.record(spi).and_then(active_session) {
+            return self.track(context, record, session, Usage::default());
         }
-        let held = self.open.iter().find(|(_, open)| open.holder == spi && !open.over);
+        let held = self.sessions.iter().find(|(_, tracked)| tracked.ike_spi == spi && !tracked.ended);
         let Some(id) = held.map(|(&id, _)| id) else { return };
-        // A rekey takes it to another IKE SA of this segment.
-        let mut others = state.records_of(self.guard.segment).filter_map(live);
+        // A rekey moves the session to another IKE SA of this segment.
+        let mut others = state.records_of(self.guard.segment).filter_map(active_session);
         match others.find(|(_, session)| session.id == id) {
-            Some((record, session)) => self.look(shared, record, session, Usage::default()),
+            Some((record, session)) => self.track(context, record, session, Usage::default()),
             None => {
-                if let Some(open) = self.open.get_mut(&id) {
-                    open.end(shared, Some(why(state, spi)));
-                    self.next = Millis(0);
+                if let Some(tracked) = self.sessions.get_mut(&id) {
+                    tracked.end(context, Some(close_reason(state, spi)));
+                    self.next_tick_at = Millis(0);
                 }
             }
         }
     }
 
-    /// `before`: what other owners have counted of a session that is new here.
-    fn look(&mut self, shared: &Shared, record: &IkeRecord, session: &Session, before: Usage) {
-        if let Some(open) = self.open.get_mut(&session.id) {
-            return open.look(&shared.worker, record, session);
+    /// Starts tracking a session, or updates it. For a new one, `before` is the usage counted by previous owners.
+    fn track(&mut self, context: &NodeContext, record: &IkeRecord, session: &Session, before: Usage) {
+        if let Some(tracked) = self.sessions.get_mut(&session.id) {
+            return tracked.update(&context.worker, record, session);
         }
-        let Some(radius) = servers(shared, &session.radius) else { return };
-        let mut open = Open::new(Account::new(record, session), radius, before);
-        open.look(&shared.worker, record, session);
-        // A planned move has brought the counters of children along: they are in `before`, too.
-        open.before = less(before, open.counted());
-        let age_ms = shared.calendar.utc().since(session.since);
-        open.due = SystemClock.now().after(open.interim_ms - age_ms % open.interim_ms);
+        let Some(radius) = accounting_servers(context, &session.radius) else { return };
+        let mut tracked = TrackedSession::new(Account::new(record, session), radius, before);
+        tracked.update(&context.worker, record, session);
+        // A planned move transfers the Child SA counters, which `before` also includes.
+        tracked.base_usage = difference(before, tracked.child_usage());
+        let age_ms = context.cluster_clock.utc().since(session.since);
+        tracked.interim_due = SystemClock.now().after(tracked.interim_ms - age_ms % tracked.interim_ms);
         if session.epoch == self.guard.epoch {
-            open.tell(shared, Moment::Start, PATIENCE);
-        } else if u128::from(age_ms) < PATIENCE.as_millis() {
-            open.tell(shared, Moment::Interim, PATIENCE);
+            tracked.send(context, StatusType::Start, RETRY_PERIOD);
+        } else if u128::from(age_ms) < RETRY_PERIOD.as_millis() {
+            tracked.send(context, StatusType::Interim, RETRY_PERIOD);
         }
-        self.open.insert(session.id, open);
-        // However short it will be, the standby knows of it.
-        self.next = Millis(0);
+        self.sessions.insert(session.id, tracked);
+        // Update the standby immediately, however short the session is.
+        self.next_tick_at = Millis(0);
     }
 
-    /// When `tick` has something to do. `None`: there are no sessions that anybody wants to hear of.
+    /// Returns when `tick` is next due, or `None` if there are no sessions to account for.
     pub fn next_tick(&self) -> Option<Millis> {
-        (!self.open.is_empty() || !self.told.is_empty()).then_some(self.next)
+        (!self.sessions.is_empty() || !self.synced.is_empty()).then_some(self.next_tick_at)
     }
 
-    pub fn tick(&mut self, shared: &Shared) {
+    pub fn tick(&mut self, context: &NodeContext) {
         let now = SystemClock.now();
         if self.next_tick().is_none_or(|next| next > now) {
             return;
         }
-        self.next = now.after(EVERY_MS);
-        self.open.retain(|_, open| !open.is_confirmed());
-        for open in self.open.values_mut().filter(|open| !open.over) {
-            open.count();
-            if open.due <= now {
-                open.tell(shared, Moment::Interim, PATIENCE);
+        self.next_tick_at = now.after(SYNC_INTERVAL_MS);
+        self.sessions.retain(|_, tracked| !tracked.is_confirmed());
+        for tracked in self.sessions.values_mut().filter(|tracked| !tracked.ended) {
+            tracked.update_usage();
+            if tracked.interim_due <= now {
+                tracked.send(context, StatusType::Interim, RETRY_PERIOD);
             }
         }
-        self.tell_standby(shared);
+        self.sync_standby(context);
     }
 
-    /// For the next owner of a planned move. Of what no server has confirmed both will tell: either may die.
+    /// Returns the accounts for the target of a planned move. Both nodes send unconfirmed Stops, since either may
+    /// crash.
     pub fn hand_over(&mut self) -> Vec<Account> {
-        self.open.retain(|_, open| !open.is_confirmed());
-        self.open.values_mut().for_each(Open::count);
-        self.open.values().map(|open| open.account.clone()).collect()
+        self.sessions.retain(|_, tracked| !tracked.is_confirmed());
+        self.sessions.values_mut().for_each(TrackedSession::update_usage);
+        self.sessions.values().map(|tracked| tracked.account.clone()).collect()
     }
 
-    /// Also when nothing has changed: so the standby knows that what it has is of now.
-    fn tell_standby(&mut self, shared: &Shared) {
-        let Some(standby) = shared.cluster.state().segment(self.guard.segment).standby else { return };
-        let whole = match self.telling.take() {
-            Some((to, telling)) if !telling.is_finished() => {
-                self.telling = Some((to, telling));
+    /// Sends an update even if nothing has changed, so that the standby's copy does not expire.
+    fn sync_standby(&mut self, context: &NodeContext) {
+        let Some(standby) = context.cluster.state().segment(self.guard.segment).standby else { return };
+        let whole = match self.sync_task.take() {
+            Some((to, task)) if !task.is_finished() => {
+                self.sync_task = Some((to, task));
                 return;
             }
-            Some((to, telling)) => to != standby || !matches!(telling.now_or_never(), Some(Ok(true))),
+            Some((to, task)) => to != standby || !matches!(task.now_or_never(), Some(Ok(true))),
             None => true,
         };
         if whole {
-            self.told.clear();
+            self.synced.clear();
         }
         let now: BTreeMap<u64, Account> =
-            self.open.values().map(|open| (open.account.id, open.account.clone())).collect();
-        let news = now.values().filter(|account| self.told.get(&account.id) != Some(*account));
-        let book = Book {
+            self.sessions.values().map(|tracked| (tracked.account.id, tracked.account.clone())).collect();
+        let changed = now.values().filter(|account| self.synced.get(&account.id) != Some(*account));
+        let update = Book {
             segment: self.guard.segment.0.into(),
             whole,
-            accounts: news.cloned().collect(),
-            over: self.told.keys().filter(|id| !now.contains_key(*id)).copied().collect(),
+            accounts: changed.cloned().collect(),
+            over: self.synced.keys().filter(|id| !now.contains_key(*id)).copied().collect(),
         };
-        self.told = now;
-        let asks = shared.asks.clone();
-        let telling =
-            tokio::spawn(
-                async move { asks.ask::<Kept>(standby, Topic::Accounts, &book, WITHIN).await.is_ok() },
-            );
-        self.telling = Some((standby, telling));
+        self.synced = now;
+        let rpc = context.rpc.clone();
+        let task = tokio::spawn(async move {
+            rpc.call::<Kept>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()
+        });
+        self.sync_task = Some((standby, task));
     }
 }
 
-impl Open {
-    fn new(account: Account, radius: Arc<Radius>, before: Usage) -> Open {
-        Open {
-            holder: Spi(account.id),
+impl TrackedSession {
+    fn new(account: Account, radius: Arc<Radius>, base_usage: Usage) -> TrackedSession {
+        TrackedSession {
+            ike_spi: Spi(account.id),
             account,
             radius,
-            before,
+            base_usage,
             children: BTreeMap::new(),
             interim_ms: INTERIM_MS,
-            due: Millis(0),
-            telling: None,
-            over: false,
+            interim_due: Millis(0),
+            send_task: None,
+            ended: false,
         }
     }
 
-    fn look(&mut self, worker: &Handle, record: &IkeRecord, session: &Session) {
-        self.holder = record.spi;
+    fn update(&mut self, worker: &DatapathHandle, record: &IkeRecord, session: &Session) {
+        self.ike_spi = record.spi;
         self.interim_ms = session.interim_ms.map_or(INTERIM_MS, |ms| ms.max(INTERIM_MS_MIN));
         for child in &record.children {
             self.children.entry(child.spi_in).or_insert_with(|| worker.stats(child.spi_in));
@@ -259,73 +265,75 @@ impl Open {
         let usage = self.account.usage();
         self.account = Account::new(record, session);
         self.account.set_usage(usage);
-        // What has passed in children that are gone is counted once.
+        // Add the usage of deleted Child SAs exactly once.
         let gone = |spi: &ChildSpi| record.child(*spi).is_none();
         for (_, stats) in self.children.extract_if(.., |spi, _| gone(spi)) {
-            self.before = sum(self.before, read(&stats));
+            self.base_usage = sum(self.base_usage, read(&stats));
         }
     }
 
-    /// By the children that there are.
-    fn counted(&self) -> Usage {
+    /// Returns the usage of the current Child SAs.
+    fn child_usage(&self) -> Usage {
         self.children.values().map(|stats| read(stats)).fold(Usage::default(), sum)
     }
 
-    fn count(&mut self) {
-        self.account.set_usage(sum(self.before, self.counted()));
+    fn update_usage(&mut self) {
+        self.account.set_usage(sum(self.base_usage, self.child_usage()));
     }
 
-    fn end(&mut self, shared: &Shared, why: Option<Why>) {
-        self.over = true;
-        self.tell(shared, Moment::Stop(why), LAST_PATIENCE);
+    fn end(&mut self, context: &NodeContext, why: Option<CloseReason>) {
+        self.ended = true;
+        self.send(context, StatusType::Stop(why), STOP_RETRY_PERIOD);
     }
 
-    /// Once a server has heard of the end, or nobody is left to be told.
+    /// Returns whether the session has ended and its Stop was confirmed or given up.
     fn is_confirmed(&self) -> bool {
-        self.over && self.telling.as_ref().is_none_or(JoinHandle::is_finished)
+        self.ended && self.send_task.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    fn tell(&mut self, shared: &Shared, moment: Moment, patience: Duration) {
-        self.due = SystemClock.now().after(self.interim_ms);
-        let (earlier, servers) = (self.telling.take(), shared.radius.clone());
-        let address = shared.gateway.load().addresses.first().copied();
+    fn send(&mut self, context: &NodeContext, moment: StatusType, retry_for: Duration) {
+        self.interim_due = SystemClock.now().after(self.interim_ms);
+        let (earlier, servers) = (self.send_task.take(), context.radius.clone());
+        let address = context.gateway.load().addresses.first().copied();
         let (radius, mut account) = (self.radius.clone(), self.account.clone());
-        let (before, children) = (self.before, self.children.clone());
-        let now = shared.calendar.utc();
-        self.telling = Some(tokio::spawn(async move {
-            tokio::time::sleep(SETTLE).await;
+        let (before, children) = (self.base_usage, self.children.clone());
+        let now = context.cluster_clock.utc();
+        self.send_task = Some(tokio::spawn(async move {
+            tokio::time::sleep(SETTLE_DELAY).await;
             let counted = children.values().map(|stats| read(stats)).fold(before, sum);
             account.set_usage(counted);
             if let Some(earlier) = earlier {
-                // However it went: this is newer.
+                // Its outcome is irrelevant: this request supersedes it.
                 let _ = earlier.await;
             }
-            let Some(accounting) = account.tell(moment, address, now) else { return };
-            if !servers.tell(&radius, &accounting, patience).await {
-                tracing::warn!(session = %accounting.caller.session, ?moment, "no RADIUS server has taken it");
+            let Some(accounting) = account.to_accounting(moment, address, now) else { return };
+            if !servers.send_accounting(&radius, &accounting, retry_for).await {
+                tracing::warn!(session = %accounting.session.session, ?moment, "no RADIUS server confirmed the accounting request");
             }
         }));
     }
 }
 
-/// A session that goes on, with the IKE SA that has it.
-fn live(record: &Arc<IkeRecord>) -> Option<(&IkeRecord, &Session)> {
+/// Returns the record and its session, unless the IKE SA is closing.
+fn active_session(record: &Arc<IkeRecord>) -> Option<(&IkeRecord, &Session)> {
     let session = record.session.as_ref()?;
     (!matches!(record.phase, Phase::Closing { .. })).then_some((record, session))
 }
 
-/// Why an IKE SA closes, or has ended by an answer to its peer, or without one.
-fn why(state: &State, spi: Spi) -> Why {
+/// Returns why an IKE SA is closing. For a removed SA, a stored response means that the peer deleted it.
+fn close_reason(state: &State, spi: Spi) -> CloseReason {
     match state.record(spi).map(|record| record.phase) {
         Some(Phase::Closing { why }) => why,
-        _ if state.farewell(spi).is_some_and(|farewell| !farewell.octets.is_empty()) => Why::PeerDeleted,
-        _ => Why::PeerSilent,
+        _ if state.tombstone(spi).is_some_and(|tombstone| !tombstone.octets.is_empty()) => {
+            CloseReason::PeerDeleted
+        }
+        _ => CloseReason::PeerSilent,
     }
 }
 
-/// Who wants to hear of sessions.
-fn servers(shared: &Shared, name: &str) -> Option<Arc<Radius>> {
-    shared.gateway.load().radius(name).filter(|radius| radius.accounting).cloned()
+/// Returns the named RADIUS section if it has accounting enabled.
+fn accounting_servers(context: &NodeContext, name: &str) -> Option<Arc<Radius>> {
+    context.gateway.load().radius(name).filter(|radius| radius.accounting).cloned()
 }
 
 fn read(stats: &ChildStats) -> Usage {
@@ -338,14 +346,14 @@ fn read(stats: &ChildStats) -> Usage {
 }
 
 fn sum(one: Usage, other: Usage) -> Usage {
-    each(one, other, u64::saturating_add)
+    combine(one, other, u64::saturating_add)
 }
 
-fn less(one: Usage, other: Usage) -> Usage {
-    each(one, other, u64::saturating_sub)
+fn difference(one: Usage, other: Usage) -> Usage {
+    combine(one, other, u64::saturating_sub)
 }
 
-fn each(one: Usage, other: Usage, of: fn(u64, u64) -> u64) -> Usage {
+fn combine(one: Usage, other: Usage, of: fn(u64, u64) -> u64) -> Usage {
     Usage {
         packets_in: of(one.packets_in, other.packets_in),
         octets_in: of(one.octets_in, other.octets_in),
@@ -356,7 +364,7 @@ fn each(one: Usage, other: Usage, of: fn(u64, u64) -> u64) -> Usage {
 
 impl std::fmt::Debug for Accounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Accounts({:?}, {} sessions)", self.guard, self.open.len())
+        write!(f, "Accounts({:?}, {} sessions)", self.guard, self.sessions.len())
     }
 }
 

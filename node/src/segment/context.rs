@@ -2,35 +2,35 @@
 
 use raft::Cluster;
 
-use super::migration::Luggage;
-use super::view::Promised;
-use crate::cluster::rpc::Asks;
-use crate::cluster::time::Calendar;
+use super::migration::MigrationStore;
+use super::view::AddressReservations;
+use crate::cluster::rpc::Rpc;
+use crate::cluster::time::ClusterClock;
 use crate::config::active::CurrentGateway;
-use crate::datapath::Handle;
-use crate::failover::monitor::Lookout;
-use crate::failover::replay_checkpoint::Marks;
+use crate::datapath::DatapathHandle;
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::replay_checkpoint::ReplayCheckpoints;
 use crate::observe::Observe;
-use crate::radius::Servers;
+use crate::radius::RadiusClient;
 
-/// What all segments of a node share.
+/// The handles that all segment actors of a node share.
 #[derive(Clone)]
-pub struct Shared {
+pub struct NodeContext {
     pub cluster: Cluster,
     pub gateway: CurrentGateway,
-    pub worker: Handle,
+    pub worker: DatapathHandle,
     pub observe: Observe,
-    pub promised: Promised,
-    pub marks: Marks,
-    pub luggage: Luggage,
-    pub asks: Asks,
-    pub lookout: Lookout,
-    pub calendar: Calendar,
-    pub radius: Servers,
+    pub reservations: AddressReservations,
+    pub checkpoints: ReplayCheckpoints,
+    pub migration_store: MigrationStore,
+    pub rpc: Rpc,
+    pub monitor: PeerMonitor,
+    pub cluster_clock: ClusterClock,
+    pub radius: RadiusClient,
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for NodeContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Shared(node {:?})", self.cluster.node())
+        write!(f, "NodeContext(node {:?})", self.cluster.node())
     }
 }

@@ -1,11 +1,11 @@
-//! Keeps the packet worker in step with the records of the segment: each child that is new or different is installed, each
-//! that is gone is removed. A child is installed with only those selectors that the active configuration admits.
+//! Keeps the packet worker in sync with the segment's records: installs new and changed Child SAs and removes deleted
+//! ones. A Child SA is installed with only the selectors that the active configuration admits.
 
 use ipsec::admission::{self, Denial};
 
 use super::*;
 
-/// A child as the worker was told of it.
+/// A Child SA as installed in the worker.
 #[derive(PartialEq)]
 pub(super) struct Installed {
     ike: Spi,
@@ -14,40 +14,40 @@ pub(super) struct Installed {
 }
 
 impl SegmentActor {
-    pub(super) async fn touched(&mut self, spi: Spi) {
-        let orders = self.follow(&self.shared.cluster.state(), spi);
-        self.tell(orders).await;
+    pub(super) async fn on_record_changed(&mut self, spi: Spi) {
+        let commands = self.sync_record(&self.context.cluster.state(), spi);
+        self.send_to_worker(commands).await;
         self.engine(|endpoint, ctx| endpoint.refresh(spi, ctx));
     }
 
-    /// Another revision is in force: restricts the installed children at once, and lets the engine send the Deletes.
+    /// Applies a new revision: restricts the installed Child SAs immediately, and lets the engine send the Deletes.
     pub(super) async fn reconfigured(&mut self) {
-        let state = self.shared.cluster.state();
+        let state = self.context.cluster.state();
         if state.holds(&self.guard) {
-            let mut orders = Vec::new();
+            let mut commands = Vec::new();
             for record in state.records_of(self.guard.segment) {
-                self.reconcile(&state, record, None, &mut orders);
+                self.reconcile(&state, record, None, &mut commands);
             }
-            self.tell(orders).await;
+            self.send_to_worker(commands).await;
         }
         self.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
     }
 
-    pub(super) async fn touched_all(&mut self) {
-        let state = self.shared.cluster.state();
+    pub(super) async fn sync_all(&mut self) {
+        let state = self.context.cluster.state();
         let mut spis: Vec<Spi> = state.records_of(self.guard.segment).map(|record| record.spi).collect();
         spis.extend(self.installed.values().map(|installed| installed.ike));
-        spis.extend(self.accounts.holders());
+        spis.extend(self.accounts.active_ike_sas());
         spis.sort();
         spis.dedup();
         for spi in spis {
-            self.touched(spi).await;
+            self.on_record_changed(spi).await;
         }
     }
 
-    /// What brings the worker in step with one record. Nothing once the segment has gone on to another epoch: a node that
-    /// catches up applies that in one batch with all that follows, and its blocks are not ours to use or to tell of.
-    pub(super) fn follow(&mut self, state: &State, spi: Spi) -> Vec<WorkerOrder> {
+    /// Returns the commands that sync the worker with one record. Returns none once the epoch has changed: a node that
+    /// catches up applies that change in one batch with later entries, whose blocks it must not use or log.
+    pub(super) fn sync_record(&mut self, state: &State, spi: Spi) -> Vec<WorkerOrder> {
         if !state.holds(&self.guard) {
             return Vec::new();
         }
@@ -60,33 +60,35 @@ impl SegmentActor {
             })
             .map(|(&child, _)| child)
             .collect();
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         if let Some(record) = record {
-            self.reconcile(state, record, None, &mut orders);
+            self.reconcile(state, record, None, &mut commands);
         }
         for child in gone {
-            // It may have gone over to a successor, which tells the worker itself.
+            // The Child SA may have moved to a rekeyed IKE SA, whose record updates the worker.
             if state.find_child(child).is_none() {
                 self.installed.remove(&child);
-                self.shared.marks.forget(child);
-                orders.push(WorkerOrder::Remove { child });
+                self.context.checkpoints.forget(child);
+                commands.push(WorkerOrder::Remove { child });
             }
         }
-        self.expect(spi, record.and_then(|record| record.asked_child()), &mut orders);
-        self.accounts.follow(&self.shared, state, spi);
-        orders
+        self.expect(spi, record.and_then(|record| record.requested_child()), &mut commands);
+        self.accounts.on_record_changed(&self.context, state, spi);
+        commands
     }
 
-    /// Installs what is new or different. `taken_up`: the segment comes from an earlier epoch, so of a child that is not
-    /// in the bag of a planned move (CL-13) what was received up to the last mark counts as seen, or all that could have
-    /// been accepted where nothing may come twice (CL-14). A stale child is never installed: its sequence numbers and its
-    /// replay window may have gone back. `record` is from `state`.
+    /// Installs the new or changed Child SAs of `record`, which must come from `state`.
+    ///
+    /// `inherited` is set when the segment comes from an earlier epoch. For a Child SA without exact state from a
+    /// planned move (CL-13), all numbers up to the last replay checkpoint count as received; where no replay is
+    /// allowed, all that could have been accepted do (CL-14). A stale Child SA is never installed: its sequence numbers
+    /// and replay window may have been rolled back.
     pub(super) fn reconcile(
         &mut self,
         state: &State,
         record: &IkeRecord,
-        taken_up: Option<&Bag>,
-        orders: &mut Vec<WorkerOrder>,
+        inherited: Option<&MigratedSegment>,
+        commands: &mut Vec<WorkerOrder>,
     ) {
         for child in
             self.admitted_children(record).iter().filter(|child| !state.stale().has_child(child.spi_in))
@@ -95,26 +97,26 @@ impl SegmentActor {
             if self.installed.get(&child.spi_in) == Some(&now) {
                 continue;
             }
-            let carried = taken_up.and_then(|bag| bag.children.get(&child.spi_in));
-            let stats = self.shared.worker.stats(child.spi_in);
-            let replay = match (carried, taken_up) {
+            let carried = inherited.and_then(|migrated| migrated.children.get(&child.spi_in));
+            let stats = self.context.worker.stats(child.spi_in);
+            let replay = match (carried, inherited) {
                 (Some(carried), _) => {
-                    stats.go_on(carried, SystemClock.now());
+                    stats.resume(carried, SystemClock.now());
                     Replay::Exact(carried.window.clone())
                 }
                 (None, Some(_)) => {
                     let floor = child.claimed.map(|claimed| claimed.floor);
-                    let mark = || self.shared.marks.last(child.spi_in);
-                    Replay::After(floor.or_else(mark).unwrap_or(EspSeq(0)))
+                    let checkpoint = || self.context.checkpoints.last(child.spi_in);
+                    Replay::After(floor.or_else(checkpoint).unwrap_or(EspSeq(0)))
                 }
                 (None, None) => Replay::Fresh,
             };
-            let told = self.installed.insert(child.spi_in, now).map(|installed| installed.child.block);
-            if told != Some(child.block) {
+            let previous = self.installed.insert(child.spi_in, now).map(|installed| installed.child.block);
+            if previous != Some(child.block) {
                 let Block { epoch, first, last } = child.block;
                 tracing::debug!(target: "pontoon::block", spi_out = %child.spi_out, %epoch, %first, %last, "block granted");
             }
-            orders.push(WorkerOrder::Install(Box::new(Install {
+            commands.push(WorkerOrder::Install(Box::new(Install {
                 ike: record.spi,
                 child: child.clone(),
                 path: record.path,
@@ -124,38 +126,39 @@ impl SegmentActor {
                 stats,
             })));
             if carried.is_some_and(|carried| carried.confirmed) {
-                orders.push(WorkerOrder::Confirm { child: child.spi_in });
+                commands.push(WorkerOrder::Confirm { child: child.spi_in });
             }
         }
     }
 
-    /// ESP has arrived for a child that the worker does not have. If it is a stale one, its peer is waiting.
+    /// Handles ESP for a Child SA that the worker lacks. If the SA is stale, its peer is waiting, so recover it first.
     pub(super) fn unknown_spi(&mut self, child: ChildSpi) {
-        if let Some(ike) = self.shared.cluster.state().find_child(child).map(|(record, _)| record.spi) {
+        if let Some(ike) = self.context.cluster.state().find_child(child).map(|(record, _)| record.spi) {
             self.engine(|endpoint, ctx| endpoint.prioritize_recovery(ike, ctx));
         }
     }
 
-    /// Has the worker keep what comes for this child until it is installed: its peer may be quicker than our commit.
-    pub(super) fn expect(&mut self, ike: Spi, child: Option<ChildSpi>, orders: &mut Vec<WorkerOrder>) {
-        let told = match child {
+    /// Makes the worker hold packets for this Child SA until it is installed, since the peer may send before the
+    /// commit.
+    pub(super) fn expect(&mut self, ike: Spi, child: Option<ChildSpi>, commands: &mut Vec<WorkerOrder>) {
+        let previous = match child {
             Some(child) => self.expected.insert(ike, child),
             None => self.expected.remove(&ike),
         };
-        if told != child {
-            orders.push(WorkerOrder::Expect { ike, child });
+        if previous != child {
+            commands.push(WorkerOrder::Expect { ike, child });
         }
     }
 
-    /// The children of `record`, each with the selectors that the active configuration leaves it. A child that is not
-    /// admitted stays installed without selectors: it keeps its sealing key and replay window for a rollback.
+    /// Returns the Child SAs of `record` with the selectors that the active configuration admits. One that is not
+    /// admitted stays installed without selectors, to keep its sealing key and replay window for a rollback.
     fn admitted_children(&self, record: &IkeRecord) -> Vec<ChildRecord> {
         let mut children = record.children.clone();
         if children.is_empty() {
             return children;
         }
-        let gateway = self.shared.gateway.load();
-        let connection = admission::admit(&gateway, record, self.shared.calendar.utc());
+        let gateway = self.context.gateway.load();
+        let connection = admission::admit(&gateway, record, self.context.cluster_clock.utc());
         for child in &mut children {
             let (selectors, denial) = match connection {
                 Ok(connection) => (admission::restricted(connection, record, child), Denial::Children),
@@ -173,7 +176,7 @@ impl SegmentActor {
     }
 
     fn rekey_octets(&self, record: &IkeRecord, child: &ChildRecord) -> u64 {
-        let gateway = self.shared.gateway.load();
+        let gateway = self.context.gateway.load();
         let policy = gateway
             .connection(&record.connection)
             .and_then(|connection| connection.children.iter().find(|policy| policy.name == child.name));

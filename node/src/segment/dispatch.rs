@@ -1,30 +1,31 @@
-//! Takes what the workers hand over and brings it to the actor of its segment.
+//! Dispatches reports from the packet workers to the segment actors.
 //!
-//! Nothing waits here: a full mailbox costs datagrams, which are counted and come again; it never costs the worker.
+//! Datagrams never wait here: if a mailbox is full they are dropped and counted, and the peer retransmits. The worker
+//! is never blocked.
 
 use std::collections::BTreeMap;
 
 use ipsec::datagram::Datagram;
 use ipsec::esp;
-use ipsec::ike::{self, Caller, Order};
+use ipsec::ike::{self, SaCommand, StartTrigger};
 use ipsec::types::{EspSeq, Segment};
-use raft::state::Wanted;
+use raft::state::BlockRequest;
 
 use crate::datapath::traps::Trap;
-use crate::datapath::{Report, Reports};
+use crate::datapath::{Reports, WorkerReport};
 use crate::observe::{Observe, Queue};
 use crate::segment::Message;
-use crate::segment::supervisor::Routes;
+use crate::segment::supervisor::Mailboxes;
 
-/// Until the workers are gone, which is the end of the process.
-pub async fn run(mut reports: Reports, routes: Routes, observe: Observe) {
-    let mut router = Router { routes, observe };
+/// Runs until the workers stop, which ends the process.
+pub async fn run(mut reports: Reports, mailboxes: Mailboxes, observe: Observe) {
+    let mut dispatcher = Dispatcher { mailboxes, observe };
     while let Some(report) = reports.recv().await {
         match report {
-            Report::Ike(datagrams) => router.datagrams(datagrams),
-            Report::Events(events) => router.events(events).await,
-            Report::Sprung(traps) => router.sprung(traps),
-            Report::Failed(why) => {
+            WorkerReport::Ike(datagrams) => dispatcher.datagrams(datagrams),
+            WorkerReport::Events(events) => dispatcher.events(events).await,
+            WorkerReport::TrapsTriggered(traps) => dispatcher.initiate_trapped(traps),
+            WorkerReport::Failed(why) => {
                 tracing::error!(why, "the packet worker has failed");
                 return;
             }
@@ -32,28 +33,28 @@ pub async fn run(mut reports: Reports, routes: Routes, observe: Observe) {
     }
 }
 
-struct Router {
-    routes: Routes,
+struct Dispatcher {
+    mailboxes: Mailboxes,
     observe: Observe,
 }
 
-impl Router {
+impl Dispatcher {
     fn datagrams(&mut self, datagrams: Vec<Datagram>) {
         let mut by_segment: BTreeMap<Segment, Vec<Datagram>> = BTreeMap::new();
-        let mut nowhere = 0;
+        let mut malformed = 0;
         for datagram in datagrams {
             match ike::segment_of(datagram.peer, &datagram.octets) {
                 Some(segment) => by_segment.entry(segment).or_default().push(datagram),
-                None => nowhere += 1,
+                None => malformed += 1,
             }
         }
         let metrics = self.observe.metrics();
-        metrics.esp_dropped("ike_malformed", nowhere);
+        metrics.esp_dropped("ike_malformed", malformed);
         for (segment, datagrams) in by_segment {
             let count = datagrams.len() as u64;
-            match self.routes.to(segment) {
+            match self.mailboxes.get(segment) {
                 Some(mailbox) => {
-                    if mailbox.offer(Message::Datagrams(datagrams)).is_err() {
+                    if mailbox.try_send(Message::Datagrams(datagrams)).is_err() {
                         metrics.queue_dropped(Queue::Ike, count);
                     }
                 }
@@ -62,42 +63,44 @@ impl Router {
         }
     }
 
-    /// Packets wait for these: their owners begin them. Where a mailbox is full the next packet asks again.
-    fn sprung(&self, traps: Vec<Trap>) {
+    /// Requests the initiation of connections for which packets are waiting. If a mailbox is full, the next packet
+    /// retries.
+    fn initiate_trapped(&self, traps: Vec<Trap>) {
         for trap in traps {
             let start = Message::Start {
                 connection: trap.connection.to_string(),
-                caller: Caller::Packet,
+                caller: StartTrigger::Packet,
                 answer: None,
             };
-            if let Some(mailbox) = self.routes.to(trap.segment)
-                && mailbox.offer(start).is_err()
+            if let Some(mailbox) = self.mailboxes.get(trap.segment)
+                && mailbox.try_send(start).is_err()
             {
-                tracing::debug!(connection = %trap.connection, "its segment is too busy to begin it");
+                tracing::debug!(connection = %trap.connection, "cannot initiate connection: segment mailbox is full");
             }
         }
     }
 
     async fn events(&mut self, events: Vec<esp::Event>) {
-        let mut needs: BTreeMap<Segment, Vec<Wanted>> = BTreeMap::new();
+        let mut needs: BTreeMap<Segment, Vec<BlockRequest>> = BTreeMap::new();
         for event in events {
             match event {
                 esp::Event::NeedBlock { ike, child, count } => {
-                    let wanted = Wanted { ike, child, count, upto: EspSeq(0) };
+                    let wanted = BlockRequest { ike, child, count, upto: EspSeq(0) };
                     needs.entry(child.segment()).or_default().push(wanted);
                 }
                 esp::Event::NeedClaim { ike, child, upto } => {
-                    let wanted = Wanted { ike, child, count: 0, upto };
+                    let wanted = BlockRequest { ike, child, count: 0, upto };
                     needs.entry(child.segment()).or_default().push(wanted);
                 }
                 esp::Event::PeerMoved { ike, peer, .. } => {
-                    self.tell(ike.segment(), Message::PeerMoved { ike, peer }).await;
+                    self.send(ike.segment(), Message::PeerMoved { ike, peer }).await;
                 }
                 esp::Event::SoftLimit { ike, child } | esp::Event::Stranded { ike, child } => {
-                    self.tell(ike.segment(), Message::Order(Order::RekeyChild(ike, child), None)).await;
+                    self.send(ike.segment(), Message::Command(SaCommand::RekeyChild(ike, child), None)).await;
                 }
                 esp::Event::HardLimit { ike, child } => {
-                    self.tell(ike.segment(), Message::Order(Order::TerminateChild(ike, child), None)).await;
+                    self.send(ike.segment(), Message::Command(SaCommand::TerminateChild(ike, child), None))
+                        .await;
                 }
                 //= ES-27
                 esp::Event::Audit { reason, child, number, peer } => {
@@ -105,19 +108,20 @@ impl Router {
                 }
                 esp::Event::UnknownSpi { child, peer } => {
                     tracing::info!(reason = "unknown_spi", %child, %peer, "packet refused");
-                    // Only a hint: a full mailbox may lose it.
-                    let _ = self.routes.to(child.segment()).map(|to| to.offer(Message::UnknownSpi(child)));
+                    // Only a hint, so it may be dropped if the mailbox is full.
+                    let _ =
+                        self.mailboxes.get(child.segment()).map(|to| to.try_send(Message::UnknownSpi(child)));
                 }
                 esp::Event::FirstInbound { .. } => {}
             }
         }
         for (segment, needs) in needs {
-            self.tell(segment, Message::NeedNumbers(needs)).await;
+            self.send(segment, Message::NeedNumbers(needs)).await;
         }
     }
 
-    async fn tell(&self, segment: Segment, message: Message) {
-        if let Some(mailbox) = self.routes.to(segment) {
+    async fn send(&self, segment: Segment, message: Message) {
+        if let Some(mailbox) = self.mailboxes.get(segment) {
             mailbox.send(message).await;
         }
     }

@@ -1,22 +1,22 @@
-//! Half-open IKE SAs on their way from an owner to its standby: in memory on both sides, never in the log (I11).
+//! Mirrors half-open IKE SAs from an owner to its standby. They stay in memory and never enter the log (I11).
 
 use std::time::Duration;
 
 use crypto::Secret;
 use ipsec::types::Segment;
 
-use crate::cluster::rpc::{Asks, Topic};
+use crate::cluster::rpc::{Method, Rpc};
 use crate::io::clock::{Clock, SystemClock};
-use crate::segment::migration::Luggage;
+use crate::segment::migration::MigrationStore;
 
-/// A client sends IKE_AUTH some milliseconds after our answer: what arrives later than this helps nobody.
-pub const WITHIN: Duration = Duration::from_millis(500);
+/// A client sends IKE_AUTH milliseconds after the IKE_SA_INIT response, so a later copy is useless.
+pub const MIRROR_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HalfOpen {
     #[prost(uint32, tag = "1")]
     segment: u32,
-    /// As `ipsec::ike::Endpoint::take_fresh` wrote them.
+    /// Serialized by `ipsec::ike::Endpoint::take_fresh`.
     #[prost(bytes = "vec", tag = "2")]
     octets: Vec<u8>,
 }
@@ -30,11 +30,11 @@ impl HalfOpen {
     }
 }
 
-/// Keeps what other nodes mirror here, for the day that a segment of theirs becomes ours.
-pub fn keep(asks: &Asks, luggage: Luggage) {
-    asks.on(Topic::Mirror, move |_, it: HalfOpen| {
+/// Registers the handler that stores half-open IKE SAs mirrored by other nodes, for use after a takeover.
+pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
+    rpc.register(Method::HalfOpenSync, move |_, it: HalfOpen| {
         if let Ok(segment) = u8::try_from(it.segment) {
-            luggage.mirror(Segment(segment), Secret::from(it.octets), SystemClock.now());
+            migration_store.mirror(Segment(segment), Secret::from(it.octets), SystemClock.now());
         }
         async { Kept {} }
     });

@@ -1,16 +1,16 @@
-//! The actor of one owned segment for one epoch: feeds the IKE engine, commits what it decides, and keeps the
-//! packet side in step with the records.
+//! The actor for one owned segment in one epoch. It drives the IKE engine, commits the engine's decisions, and keeps
+//! the datapath in sync with the SA records.
 //!
 //! ```text
-//!   datagrams, orders, touched records, timeouts ─> Endpoint ─> Verdict
-//!        Send    ─────────────────────────────────────────────> worker
-//!        Commit  ─> Cluster::commit ─> reconcile: Install / Remove to the worker, then the opened replies
-//!        Ask     ─> a RADIUS server ─> Endpoint::told ─> Verdict
+//!   datagrams, commands, changed records, timeouts ─> Endpoint ─> Action
+//!        send    ─────────────────────────────────────────────> worker
+//!        commit  ─> Cluster::commit ─> reconcile: install or remove in the worker, then the opened replies
+//!        query   ─> a RADIUS server ─> Endpoint ─> Action
 //! ```
 //!
-//! The replies go down the same queue as the installs before them, so a child receives before its peer hears of it
-//! (RFC 7296, 2.8). Commits of different IKE SAs run side by side and share a flush; of one IKE SA there is never
-//! more than one under way. A commit whose outcome is unknown keeps its IKE SA busy until a barrier has told it.
+//! Replies follow their installs through the same queue, so a Child SA can receive before its peer learns of it (RFC
+//! 7296, 2.8). Commits for different IKE SAs run concurrently and share a flush; each IKE SA has at most one in flight.
+//! A commit with an unknown outcome keeps its IKE SA busy until a barrier resolves it.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,26 +19,28 @@ use std::time::{Duration, Instant};
 use crypto::rng::OsRng;
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Install, Replay};
-use ipsec::ike::{Caller, Context, Decision, Endpoint, NoAnswer, Order, Question, Ticket, Verdict};
+use ipsec::ike::{
+    Action, Context, Decision, Endpoint, RadiusQuery, RadiusQueryError, SaCommand, StartTrigger, Ticket,
+};
 use ipsec::limits;
-use ipsec::radius::Answer;
+use ipsec::radius::AccessResponse;
 use ipsec::record::{self, Block, Change, ChildRecord, Guard, IkeRecord, Path, Step};
 use ipsec::types::{ChildSpi, EspSeq, Millis, Segment, Spi};
-use raft::state::{Command, NodeId, Refusal, Reserve, State, Touched, Wanted};
+use raft::state::{BlockRequest, Command, NodeId, Refusal, Reserve, State, Touched};
 use raft::{Applied, ProposeError};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::cluster::rpc::Topic;
-use crate::datapath::Order as WorkerOrder;
+use crate::cluster::rpc::Method;
+use crate::datapath::WorkerCommand as WorkerOrder;
 use crate::datapath::relay::Owner;
 use crate::io::clock::{Clock, SystemClock};
 
 use self::accounting::Accounts;
-use self::migration::Bag;
+use self::migration::MigratedSegment;
 use self::migration::wire::Part;
-use self::view::{Pledge, SegmentView};
+use self::view::{AddressReservation, SegmentView};
 use crate::observe::ike_events;
 
 pub mod accounting;
@@ -50,121 +52,121 @@ pub mod migration;
 pub mod supervisor;
 pub mod view;
 
-pub use context::Shared;
+pub use context::NodeContext;
 use datapath_sync::Installed;
 
-/// Messages that a segment's actor lets wait; datagrams beyond are dropped, all else waits for room.
-pub const MAILBOX: usize = 512;
+/// Capacity of a segment actor's mailbox. When it is full, datagrams are dropped and other messages wait.
+pub const MAILBOX_CAPACITY: usize = 512;
 
-/// Outer packets larger than this are not sent where nothing is known of the way.
+/// The default path MTU for outer packets.
 pub const PATH_MTU: usize = 1500;
 
-/// How long a planned move waits for what is on its way through the log.
-const SETTLE_WITHIN: Duration = Duration::from_millis(250);
+/// Time that a planned move waits for in-flight commits.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long to wait before asking again what became of a proposal.
+/// Delay before retrying the barrier that resolves a proposal's outcome.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub enum Message {
     Datagrams(Vec<Datagram>),
-    /// A record of this segment has another value, or is gone.
+    /// A record of this segment has changed or was removed.
     Touched(Spi),
-    /// Any record may have.
+    /// Any record may have changed.
     TouchedAll,
-    /// Numbers to send on, or to accept.
-    NeedNumbers(Vec<Wanted>),
+    /// The worker needs sequence numbers to send or to accept.
+    NeedNumbers(Vec<BlockRequest>),
     PeerMoved {
         ike: Spi,
         peer: std::net::SocketAddr,
     },
-    /// A sample of the ESP packets that the worker has no SA for.
+    /// The SPI of a sampled ESP packet for which the worker has no SA.
     UnknownSpi(ChildSpi),
-    Order(Order, Option<oneshot::Sender<bool>>),
-    /// Somebody wants a connection of this segment to be up.
+    Command(SaCommand, Option<oneshot::Sender<bool>>),
+    /// Requests the initiation of a connection in this segment.
     Start {
         connection: String,
-        caller: Caller,
+        caller: StartTrigger,
         answer: Option<oneshot::Sender<bool>>,
     },
-    /// A planned move follows. The sender is dropped once no rekey of a stale IKE SA is under way.
+    /// Announces a planned move. The sender is dropped once no rekey of a stale IKE SA is pending.
     PauseRecovery(mpsc::Sender<()>),
-    /// The last one: a planned move to another node.
+    /// Closes the segment for a planned move to another node. This is the actor's last message.
     Close {
         to: NodeId,
         answer: oneshot::Sender<Part>,
     },
     Reconfigured,
-    /// Some certificates that peers are in by may not hold any more. True: there is more to do than was done now.
+    /// Rechecks the peers' certificates. The response is `true` if more remain to be handled.
     CheckCertificates(oneshot::Sender<bool>),
-    /// A fault of ours, for tests.
+    /// Makes the actor panic, for tests.
     #[cfg(test)]
     Panic,
 }
 
 pub struct SegmentActor {
-    shared: Shared,
+    context: NodeContext,
     guard: Guard,
     endpoint: Endpoint,
-    /// What the worker was told, by our inbound SPI.
+    /// The Child SAs installed in the worker, by inbound SPI.
     installed: HashMap<ChildSpi, Installed>,
-    /// Children that our requests ask for, as the worker was told, by their IKE SA.
+    /// The Child SAs of pending local requests that the worker expects, by IKE SA.
     expected: HashMap<Spi, ChildSpi>,
-    commits: JoinSet<Settled>,
-    /// Children whose request for numbers is under way.
+    commits: JoinSet<Completion>,
+    /// Whether a request for sequence numbers is in flight.
     reserving: bool,
-    wanted: HashMap<ChildSpi, Wanted>,
-    half_open_told: i64,
+    wanted: HashMap<ChildSpi, BlockRequest>,
+    half_open_reported: i64,
     accounts: Accounts,
     /// From `Message::PauseRecovery`.
     waiting_move: Option<mpsc::Sender<()>>,
 }
 
-/// How a proposal ended.
-enum Settled {
+/// The result of a background task of the actor.
+enum Completion {
     Change {
         spi: Spi,
-        fate: Fate,
+        outcome: CommitOutcome,
         events: Vec<ipsec::ike::Event>,
-        pledge: Pledge,
-        begun: Instant,
+        reservation: AddressReservation,
+        started_at: Instant,
     },
     Reserve,
-    /// It was never proposed: another segment of this node has promised its addresses, and knows by now what came of that.
-    Taken(Spi),
-    /// No proposal, but it too is waited for, and counts for nothing once the segment is another's.
-    Told {
+    /// The change was not proposed: another local segment had reserved its addresses. That reservation has now ended.
+    AddressConflict(Spi),
+    /// A RADIUS result. It is awaited with the proposals, so it is discarded when the segment changes owner.
+    Radius {
         ticket: Ticket,
-        told: Result<(SocketAddr, Answer), NoAnswer>,
+        result: Result<(SocketAddr, AccessResponse), RadiusQueryError>,
     },
 }
 
-enum Fate {
+enum CommitOutcome {
     Applied {
         index: u64,
         datagrams: Vec<Datagram>,
     },
-    /// It counts for nothing.
+    /// The change was not applied.
     Refused(ProposeError),
-    /// Decided by now, one way or the other; the record tells. The peer's retransmission gets the reply.
-    Known,
+    /// The outcome was unknown; the record now reflects it. The peer gets the reply when it retransmits.
+    Resolved,
 }
 
 impl SegmentActor {
-    /// Takes up the segment under `guard`: tells the worker of every child and starts the engine.
-    pub async fn new(shared: Shared, guard: Guard) -> SegmentActor {
-        let (bag, exact) = shared.luggage.take(guard.segment, guard.epoch, SystemClock.now());
-        let endpoint = engine(&shared, guard.segment, |ctx| {
+    /// Starts serving the segment under `guard`: starts the engine and installs every Child SA in the worker.
+    pub async fn new(context: NodeContext, guard: Guard) -> SegmentActor {
+        let (migrated, exact) = context.migration_store.take(guard.segment, guard.epoch, SystemClock.now());
+        let endpoint = engine(&context, guard.segment, |ctx| {
             let mut endpoint = Endpoint::new(guard, ctx);
-            for (left, ago_ms) in &bag.ike {
-                if let Err(error) = endpoint.import(left, *ago_ms, ctx) {
-                    tracing::warn!(segment = %guard.segment, %error, "what the owner before has left is not readable");
+            for (exported, ago_ms) in &migrated.ike {
+                if let Err(error) = endpoint.import(exported, *ago_ms, ctx) {
+                    tracing::warn!(segment = %guard.segment, %error, "cannot decode IKE state from the previous owner");
                 }
             }
             endpoint
         });
         let mut actor = SegmentActor {
-            shared,
+            context,
             guard,
             endpoint,
             installed: HashMap::new(),
@@ -172,153 +174,154 @@ impl SegmentActor {
             commits: JoinSet::new(),
             reserving: false,
             wanted: HashMap::new(),
-            half_open_told: 0,
+            half_open_reported: 0,
             accounts: Accounts::new(guard),
             waiting_move: None,
         };
-        let state = actor.shared.cluster.state();
-        let mut orders = vec![WorkerOrder::Serve { segment: guard.segment, epoch: guard.epoch }];
+        let state = actor.context.cluster.state();
+        let mut commands = vec![WorkerOrder::Serve { segment: guard.segment, epoch: guard.epoch }];
         if state.holds(&guard) {
             for record in state.records_of(guard.segment) {
-                actor.reconcile(&state, record, Some(&bag), &mut orders);
-                actor.expect(record.spi, record.asked_child(), &mut orders);
+                actor.reconcile(&state, record, Some(&migrated), &mut commands);
+                actor.expect(record.spi, record.requested_child(), &mut commands);
             }
-            actor.accounts.take_up(&actor.shared, &state, bag.accounts.clone());
+            actor.accounts.resume(&actor.context, &state, migrated.accounts.clone());
         }
-        // What was held for the segment meanwhile is judged by what is installed now.
-        let forwarded = bag.forwarded.clone();
-        orders.push(WorkerOrder::Release { segment: guard.segment, forwarded });
-        actor.tell(orders).await;
-        tracing::debug!(segment = %guard.segment, epoch = %guard.epoch, exact, "taken up");
-        actor.follow_peers(&state, &bag).await;
+        // Packets held for the segment are now processed against the installed SAs.
+        let forwarded = migrated.forwarded.clone();
+        commands.push(WorkerOrder::Release { segment: guard.segment, forwarded });
+        actor.send_to_worker(commands).await;
+        tracing::debug!(segment = %guard.segment, epoch = %guard.epoch, exact, "serving segment");
+        actor.commit_peer_moves(&state, &migrated).await;
         actor
     }
 
-    /// Where packets of a peer came from, when its owner before us had no time to have that committed.
-    async fn follow_peers(&mut self, state: &State, bag: &Bag) {
+    /// Commits peer address changes that the previous owner observed but did not commit.
+    async fn commit_peer_moves(&mut self, state: &State, migrated: &MigratedSegment) {
         for record in state.records_of(self.guard.segment) {
-            let carried = record.children.iter().filter_map(|child| bag.children.get(&child.spi_in));
+            let carried = record.children.iter().filter_map(|child| migrated.children.get(&child.spi_in));
             if let Some(moved) = carried.filter(|it| it.confirmed).find(|it| it.peer != record.path.peer) {
-                self.message(Message::PeerMoved { ike: record.spi, peer: moved.peer }).await;
+                self.handle_message(Message::PeerMoved { ike: record.spi, peer: moved.peer }).await;
             }
         }
     }
 
-    /// Ends for a planned move. What is on its way through the log is waited for, but not long: it counts or not, and
-    /// its peer asks again in either case.
+    /// Stops for a planned move. Waits only briefly for in-flight commits: whether or not they apply, the peer
+    /// retransmits.
     async fn close(mut self, to: NodeId, answer: oneshot::Sender<Part>) {
-        self.settle(SETTLE_WITHIN).await;
+        self.settle(SETTLE_TIMEOUT).await;
         let Guard { segment, epoch, .. } = self.guard;
-        // At the last epoch there is no move: nothing would come after it.
+        // The last epoch cannot be moved, since it has no successor.
         let Some(next) = epoch.next() else { return };
         let next = Owner { node: Some(to), epoch: next };
-        let (closed, told) = oneshot::channel();
-        self.tell(vec![WorkerOrder::Close { segment, next, closed }]).await;
-        // Without an answer there is no worker any more, and the process ends.
-        let Ok(closed) = told.await else { return };
+        let (closed, result) = oneshot::channel();
+        self.send_to_worker(vec![WorkerOrder::Close { segment, next, closed }]).await;
+        // No response means that the worker has stopped and the process is exiting.
+        let Ok(closed) = result.await else { return };
         let ike = self.engine(|endpoint, ctx| endpoint.export(ctx));
-        // Who asked may have given up; then the segment comes back under a new epoch.
+        // If the requester has given up, the segment is reclaimed in a new epoch.
         let accounts = self.accounts.hand_over();
         let _ = answer.send(Part { accounts, ..Part::new(segment, epoch, closed, &ike) });
     }
 
-    /// Waits for what is on its way through the log. The worker goes on meanwhile, and the roster tells us nothing any more:
-    /// so this listens to the log itself, lest a child that has ended carry packets (I5).
-    async fn settle(&mut self, within: Duration) {
-        let deadline = tokio::time::Instant::now() + within;
-        let (mut applied, segment) = (self.shared.cluster.applied(), self.guard.segment);
-        let is_ours = |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
-        let mut has_news = true;
+    /// Waits for in-flight commits. The worker keeps running and the supervisor sends no more updates, so this follows
+    /// the log itself, to keep a deleted Child SA from carrying packets (I5).
+    async fn settle(&mut self, timeout: Duration) {
+        let deadline = tokio::time::Instant::now() + timeout;
+        let (mut applied, segment) = (self.context.cluster.applied(), self.guard.segment);
+        let is_in_segment =
+            |touched: &Touched| matches!(touched, Touched::Ike(spi) if spi.segment() == segment);
+        let mut has_changes = true;
         while !self.commits.is_empty() {
-            if std::mem::take(&mut has_news) {
-                self.touched_all().await;
+            if std::mem::take(&mut has_changes) {
+                self.sync_all().await;
             }
             tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(deadline) => return,
-                told = applied.recv() => has_news = match told {
-                    Ok(Applied::Command { touched, .. }) => touched.iter().any(is_ours),
+                result = applied.recv() => has_changes = match result {
+                    Ok(Applied::Command { touched, .. }) => touched.iter().any(is_in_segment),
                     Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => true,
                     Err(RecvError::Closed) => return,
                 },
-                settled = self.commits.join_next() => {
-                    let Some(Ok(settled)) = settled else { return };
+                completion = self.commits.join_next() => {
+                    let Some(Ok(completion)) = completion else { return };
                     self.wanted.clear();
-                    self.settled(settled).await;
+                    self.on_completion(completion).await;
                 }
             }
         }
     }
 
-    /// Tells the standby of half-open IKE SAs, so that their clients get in after a crash of this node with no more
-    /// than a retransmission. Best effort: a link that is slow or down costs the client a new start, as ever.
+    /// Mirrors half-open IKE SAs to the standby, so that their clients need only a retransmission if this node crashes.
+    /// Best effort: if the link is slow or down, the client has to start over.
     fn mirror(&mut self) {
-        let Some(fresh) = self.engine(|endpoint, ctx| endpoint.take_fresh(ctx)) else { return };
-        let Some(standby) = self.shared.cluster.state().segment(self.guard.segment).standby else { return };
-        let asks = self.shared.asks.clone();
+        let Some(fresh) = self.engine(|endpoint, ctx| endpoint.export_changed(ctx)) else { return };
+        let Some(standby) = self.context.cluster.state().segment(self.guard.segment).standby else { return };
+        let rpc = self.context.rpc.clone();
         let half_open = half_open_sync::HalfOpen::new(self.guard.segment, &fresh);
         tokio::spawn(async move {
-            let told: Result<half_open_sync::Kept, _> =
-                asks.ask(standby, Topic::Mirror, &half_open, half_open_sync::WITHIN).await;
-            if let Err(error) = told {
-                tracing::debug!(%standby, %error, "half-open IKE SAs are not mirrored");
+            let result: Result<half_open_sync::Kept, _> =
+                rpc.call(standby, Method::HalfOpenSync, &half_open, half_open_sync::MIRROR_TIMEOUT).await;
+            if let Err(error) = result {
+                tracing::debug!(%standby, %error, "cannot mirror half-open IKE SAs");
             }
         });
     }
 
-    /// Until the mailbox closes.
+    /// Runs until the mailbox closes.
     pub async fn run(mut self, mut mailbox: mpsc::Receiver<Message>) {
         loop {
             let timeout = self.endpoint.next_timeout().into_iter().chain(self.accounts.next_tick()).min();
             tokio::select! {
                 message = mailbox.recv() => match message {
                     Some(Message::Close { to, answer }) => return self.close(to, answer).await,
-                    Some(message) => self.message(message).await,
+                    Some(message) => self.handle_message(message).await,
                     None => return,
                 },
-                // A task that panics takes the actor with it: its outcome is not known here.
-                Some(settled) = self.commits.join_next() => match settled {
-                    Ok(settled) => self.settled(settled).await,
-                    Err(error) => return tracing::error!(%error, "a commit ended without an outcome"),
+                // If a task panics, the actor exits, because the task's outcome is unknown.
+                Some(completion) = self.commits.join_next() => match completion {
+                    Ok(completion) => self.on_completion(completion).await,
+                    Err(error) => return tracing::error!(%error, "commit task failed"),
                 },
-                () = until(timeout) => {}
+                () = sleep_until_deadline(timeout) => {}
             }
-            self.timeouts().await;
+            self.handle_timeouts().await;
             self.waiting_move.take_if(|_| !self.endpoint.is_rekeying_stale());
             self.mirror();
-            self.accounts.tick(&self.shared);
-            self.tell_half_open();
+            self.accounts.tick(&self.context);
+            self.report_half_open();
         }
     }
 
-    /// The gauge is of all segments together; each adds its own difference.
-    fn tell_half_open(&mut self) {
+    /// Updates the gauge, which covers all segments, by this segment's change.
+    fn report_half_open(&mut self) {
         let now = self.endpoint.half_open() as i64;
-        self.shared.observe.metrics().ike_half_open.inc_by(now - self.half_open_told);
-        self.half_open_told = now;
+        self.context.observe.metrics().ike_half_open.inc_by(now - self.half_open_reported);
+        self.half_open_reported = now;
     }
 
-    async fn message(&mut self, message: Message) {
+    async fn handle_message(&mut self, message: Message) {
         match message {
             Message::Datagrams(datagrams) => {
                 for datagram in datagrams {
-                    let verdict = self.engine(|endpoint, ctx| endpoint.handle(&datagram, ctx));
-                    self.carry_out(verdict).await;
+                    let action = self.engine(|endpoint, ctx| endpoint.handle(&datagram, ctx));
+                    self.execute(action).await;
                 }
             }
-            Message::Touched(spi) => self.touched(spi).await,
-            Message::TouchedAll => self.touched_all().await,
+            Message::Touched(spi) => self.on_record_changed(spi).await,
+            Message::TouchedAll => self.sync_all().await,
             Message::NeedNumbers(needs) => {
-                needs.into_iter().for_each(|wanted| self.want(wanted));
+                needs.into_iter().for_each(|wanted| self.queue_reservation(wanted));
                 self.reserve();
             }
             Message::PeerMoved { ike, peer } => {
-                let verdict = self.engine(|endpoint, ctx| {
+                let action = self.engine(|endpoint, ctx| {
                     let path = ctx.view.record(ike)?.path;
                     endpoint.peer_moved(ike, Path { peer, ..path }, ctx)
                 });
-                if let Some(verdict) = verdict {
-                    self.carry_out(verdict).await;
+                if let Some(action) = action {
+                    self.execute(action).await;
                 }
             }
             Message::PauseRecovery(waiting) => {
@@ -326,114 +329,116 @@ impl SegmentActor {
                 self.waiting_move = Some(waiting);
             }
             Message::UnknownSpi(child) => self.unknown_spi(child),
-            Message::Order(order, answer) => {
-                let taken = self.engine(|endpoint, ctx| endpoint.order(order, ctx));
-                // Who asked may have gone away: nothing is owed then.
-                let _ = answer.map(|answer| answer.send(taken));
+            Message::Command(command, answer) => {
+                let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));
+                // The requester may be gone.
+                let _ = answer.map(|answer| answer.send(accepted));
             }
             Message::Start { connection, caller, answer } => {
-                let taken = self.engine(|endpoint, ctx| endpoint.start(&connection, caller, ctx));
-                let _ = answer.map(|answer| answer.send(taken));
+                let accepted = self.engine(|endpoint, ctx| endpoint.start(&connection, caller, ctx));
+                let _ = answer.map(|answer| answer.send(accepted));
             }
-            // Taken out of the mailbox by `run`: nothing follows it.
+            // Handled in `run`.
             Message::Close { .. } => {}
             Message::Reconfigured => self.reconfigured().await,
             Message::CheckCertificates(answer) => {
                 let more = self.engine(|endpoint, ctx| endpoint.check_certificates(ctx));
-                // Who asked may have gone away: nothing is owed then.
+                // The requester may be gone.
                 let _ = answer.send(more);
             }
             #[cfg(test)]
-            Message::Panic => panic!("as a test wants it"),
+            Message::Panic => panic!("panic requested by test"),
         }
     }
 
-    async fn timeouts(&mut self) {
-        while let Some(verdict) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
-            self.carry_out(verdict).await;
+    async fn handle_timeouts(&mut self) {
+        while let Some(action) = self.engine(|endpoint, ctx| endpoint.timeout(ctx)) {
+            self.execute(action).await;
         }
     }
 
-    async fn carry_out(&mut self, verdict: Verdict) {
-        match verdict {
-            Verdict::Drop(reason) => self.shared.observe.metrics().esp_dropped(reason.label(), 1),
-            Verdict::Wait => {}
-            Verdict::Send { datagrams, events } => {
-                self.tell(vec![WorkerOrder::Send(datagrams)]).await;
-                ike_events::all(&self.shared.observe, events, 0);
+    async fn execute(&mut self, action: Action) {
+        match action {
+            Action::Drop(reason) => self.context.observe.metrics().esp_dropped(reason.label(), 1),
+            Action::Wait => {}
+            Action::Send { datagrams, events } => {
+                self.send_to_worker(vec![WorkerOrder::Send(datagrams)]).await;
+                ike_events::report_all(&self.context.observe, events, 0);
             }
-            Verdict::Commit(decision) => self.commit(decision),
-            Verdict::Ask(question) => self.ask(*question),
+            Action::Commit(decision) => self.commit(decision),
+            Action::QueryRadius(query) => self.query_radius(*query),
         }
     }
 
-    fn ask(&mut self, question: Question) {
-        let servers = self.shared.radius.clone();
+    fn query_radius(&mut self, query: RadiusQuery) {
+        let client = self.context.radius.clone();
         self.commits.spawn(async move {
-            Settled::Told { ticket: question.ticket, told: servers.ask(&question).await }
+            Completion::Radius { ticket: query.ticket, result: client.authenticate(&query).await }
         });
     }
 
-    /// Sends the change through the log; `settled` goes on when its outcome is known.
+    /// Proposes the change. `on_completion` continues when the outcome is known.
     fn commit(&mut self, Decision { change, replies, events }: Decision) {
         let (spi, addresses) = (change.spi, addresses_of(&change));
-        let Some(pledge) = self.shared.promised.take(addresses.clone()) else {
-            let promised = self.shared.promised.clone();
+        let Some(reservation) = self.context.reservations.reserve(addresses.clone()) else {
+            let reservations = self.context.reservations.clone();
             self.commits.spawn(async move {
-                promised.released(&addresses).await;
-                Settled::Taken(spi)
+                reservations.released(&addresses).await;
+                Completion::AddressConflict(spi)
             });
             return;
         };
-        let cluster = self.shared.cluster.clone();
+        let cluster = self.context.cluster.clone();
         self.commits.spawn(async move {
-            let begun = Instant::now();
-            let fate = match cluster.commit(change, replies).await {
-                Ok((index, datagrams)) => Fate::Applied { index, datagrams },
+            let started_at = Instant::now();
+            let outcome = match cluster.commit(change, replies).await {
+                Ok((index, datagrams)) => CommitOutcome::Applied { index, datagrams },
                 Err(ProposeError::Unknown) => {
                     while cluster.barrier().await.is_err() {
                         tokio::time::sleep(BARRIER_RETRY).await;
                     }
-                    Fate::Known
+                    CommitOutcome::Resolved
                 }
-                Err(error) => Fate::Refused(error),
+                Err(error) => CommitOutcome::Refused(error),
             };
-            Settled::Change { spi, fate, events, pledge, begun }
+            Completion::Change { spi, outcome, events, reservation, started_at }
         });
     }
 
-    async fn settled(&mut self, settled: Settled) {
-        let (spi, fate, events, pledge, begun) = match settled {
-            Settled::Reserve => {
+    async fn on_completion(&mut self, completion: Completion) {
+        let (spi, outcome, events, reservation, started_at) = match completion {
+            Completion::Reserve => {
                 self.reserving = false;
                 return self.reserve();
             }
-            Settled::Taken(spi) => return self.decide_anew(spi).await,
-            Settled::Told { ticket, told } => {
-                let verdict = self.engine(|endpoint, ctx| endpoint.told(ticket, told, ctx));
-                return self.carry_out(verdict).await;
+            Completion::AddressConflict(spi) => return self.retry_address(spi).await,
+            Completion::Radius { ticket, result } => {
+                let action = self.engine(|endpoint, ctx| endpoint.radius_response(ticket, result, ctx));
+                return self.execute(action).await;
             }
-            Settled::Change { spi, fate, events, pledge, begun } => (spi, fate, events, pledge, begun),
+            Completion::Change { spi, outcome, events, reservation, started_at } => {
+                (spi, outcome, events, reservation, started_at)
+            }
         };
-        drop(pledge);
-        match fate {
-            Fate::Applied { index, datagrams } => {
-                self.shared.observe.metrics().ike_reply_waited(begun.elapsed());
-                let mut orders = self.follow(&self.shared.cluster.state(), spi);
-                orders.push(WorkerOrder::Send(datagrams));
-                self.tell(orders).await;
+        drop(reservation);
+        match outcome {
+            CommitOutcome::Applied { index, datagrams } => {
+                self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
+                let mut commands = self.sync_record(&self.context.cluster.state(), spi);
+                commands.push(WorkerOrder::Send(datagrams));
+                self.send_to_worker(commands).await;
                 self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
-                ike_events::all(&self.shared.observe, events, index);
+                ike_events::report_all(&self.context.observe, events, index);
             }
-            Fate::Known => {
-                self.touched(spi).await;
+            CommitOutcome::Resolved => {
+                self.on_record_changed(spi).await;
                 self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
             }
-            Fate::Refused(error) => {
-                tracing::debug!(%spi, %error, "a decision counts for nothing");
+            CommitOutcome::Refused(error) => {
+                tracing::debug!(%spi, %error, "IKE SA change was rejected");
                 match error {
                     ProposeError::Refused(Refusal::Record(record::Refusal::AddressTaken)) => {
-                        self.decide_anew(spi).await;
+                        self.retry_address(spi).await;
                     }
                     _ => self.engine(|endpoint, ctx| endpoint.refused(spi, ctx)),
                 }
@@ -441,15 +446,15 @@ impl SegmentActor {
         }
     }
 
-    /// Another client was quicker to get the inner address.
-    async fn decide_anew(&mut self, spi: Spi) {
-        if let Some(verdict) = self.engine(|endpoint, ctx| endpoint.taken(spi, ctx)) {
-            self.carry_out(verdict).await;
+    /// Decides again after another client has taken the inner address.
+    async fn retry_address(&mut self, spi: Spi) {
+        if let Some(action) = self.engine(|endpoint, ctx| endpoint.retry_after_conflict(spi, ctx)) {
+            self.execute(action).await;
         }
     }
 
-    /// The last wish for either direction counts.
-    fn want(&mut self, wanted: Wanted) {
+    /// Queues a request for sequence numbers. The latest request for each direction wins.
+    fn queue_reservation(&mut self, wanted: BlockRequest) {
         let known = self.wanted.entry(wanted.child).or_insert(wanted);
         known.ike = wanted.ike;
         known.upto = known.upto.max(wanted.upto);
@@ -458,40 +463,40 @@ impl SegmentActor {
         }
     }
 
-    /// Asks for all that is wanted in one entry; further wishes wait for its end.
+    /// Proposes the queued requests in one entry. Later requests wait until it completes.
     fn reserve(&mut self) {
         if self.reserving || self.wanted.is_empty() {
             return;
         }
         self.reserving = true;
-        let children = self.wanted.drain().map(|(_, wanted)| wanted).take(RESERVE_BATCH).collect();
+        let children = self.wanted.drain().map(|(_, wanted)| wanted).take(RESERVE_BATCH_MAX).collect();
         let command = Command::Reserve(Reserve { guard: self.guard, children });
-        let cluster = self.shared.cluster.clone();
+        let cluster = self.context.cluster.clone();
         self.commits.spawn(async move {
-            // Whatever became of it: the worker asks again for what it did not get.
+            // Whatever the outcome, the worker repeats any request that was not granted.
             if let Err(error) = cluster.propose(command).await {
-                tracing::debug!(%error, "no further numbers");
+                tracing::debug!(%error, "cannot reserve sequence numbers");
             }
-            Settled::Reserve
+            Completion::Reserve
         });
     }
 
-    /// A worker that has ended has told so by itself, and the process ends with it.
-    async fn tell(&self, orders: Vec<WorkerOrder>) {
-        if self.shared.worker.tell(self.guard.segment, orders).await.is_err() {
-            tracing::debug!(segment = %self.guard.segment, "the packet worker is gone");
+    /// Sends commands to the worker. A stopped worker reports its own failure, which ends the process.
+    async fn send_to_worker(&self, commands: Vec<WorkerOrder>) {
+        if self.context.worker.send(self.guard.segment, commands).await.is_err() {
+            tracing::debug!(segment = %self.guard.segment, "the packet worker has stopped");
         }
     }
 
     fn engine<T>(&mut self, run: impl FnOnce(&mut Endpoint, &mut Context<'_>) -> T) -> T {
         let endpoint = &mut self.endpoint;
-        engine(&self.shared, self.guard.segment, |ctx| run(endpoint, ctx))
+        engine(&self.context, self.guard.segment, |ctx| run(endpoint, ctx))
     }
 }
 
 impl Drop for SegmentActor {
     fn drop(&mut self) {
-        self.shared.observe.metrics().ike_half_open.dec_by(self.half_open_told);
+        self.context.observe.metrics().ike_half_open.dec_by(self.half_open_reported);
     }
 }
 
@@ -501,21 +506,21 @@ impl std::fmt::Debug for SegmentActor {
     }
 }
 
-/// Children in one request for numbers.
-const RESERVE_BATCH: usize = 256;
+/// Maximum Child SAs in one request for sequence numbers.
+const RESERVE_BATCH_MAX: usize = 256;
 
-const _: () = assert!(limits::CHILDREN_PER_IKE_SA <= RESERVE_BATCH);
+const _: () = assert!(limits::CHILDREN_PER_IKE_SA <= RESERVE_BATCH_MAX);
 
-/// Calls the engine with time, randomness, policy and state as they are now.
-fn engine<T>(shared: &Shared, segment: Segment, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
-    let gateway = shared.gateway.load();
+/// Calls the engine with the current time, randomness, policy and state.
+fn engine<T>(context: &NodeContext, segment: Segment, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
+    let gateway = context.gateway.load();
     let view = SegmentView {
-        state: shared.cluster.state(),
+        state: context.cluster.state(),
         segment,
-        promised: &shared.promised,
-        worker: &shared.worker,
+        reservations: &context.reservations,
+        worker: &context.worker,
     };
-    let (now, utc) = (SystemClock.now(), shared.calendar.utc());
+    let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());
     run(&mut Context { now, utc, rng: &mut OsRng, gateway: &gateway, view: &view })
 }
 
@@ -527,12 +532,12 @@ fn addresses_of(change: &Change) -> Vec<IpAddr> {
     change.steps.iter().flat_map(of_step).collect()
 }
 
-/// Sleeps until the engine's deadline; for ever where there is none.
-async fn until(deadline: Option<Millis>) {
+/// Sleeps until the deadline, or forever if there is none.
+async fn sleep_until_deadline(deadline: Option<Millis>) {
     match deadline {
         Some(deadline) => {
-            let left = deadline.since(SystemClock.now());
-            tokio::time::sleep(Duration::from_millis(left)).await;
+            let exported = deadline.since(SystemClock.now());
+            tokio::time::sleep(Duration::from_millis(exported)).await;
         }
         None => std::future::pending().await,
     }

@@ -1,14 +1,14 @@
-//! Follows the assignments: one actor for each segment that the log gives to this process, under its epoch.
+//! Supervises the segment actors: one for each segment that the log assigns to this process, in that epoch.
 //!
 //! ```text
 //!   Applied ─> grant names (this node, this incarnation), new epoch ─> stop the old actor, start a new one
-//!           └> grant names somebody else                            ─> stop, Unserve
-//!   an actor of a segment panics ─> Unserve ─> Assign to ourselves, epoch + 1 ─> as above
-//!   a planned move               ─> Close: the actor ends, its epoch is over here ─> somebody else's grant, or Reclaim
+//!           └> grant names another owner                            ─> stop, Unserve
+//!   a segment actor panics ─> Unserve ─> Assign to this node, epoch + 1 ─> as above
+//!   a planned move         ─> Close: the actor stops, its epoch ends here ─> another node's grant, or Reclaim
 //! ```
 //!
-//! A grant for another incarnation of this node is an old one, replayed from the log: it starts nothing (DESIGN 1).
-//! `Routes` is where the rest of the node finds the actor of a segment; it changes only here.
+//! A grant for another incarnation of this node is an old one, replayed from the log, and starts nothing. The rest of
+//! the node finds a segment's actor through `Mailboxes`, whose entries change only here.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -24,19 +24,19 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, mpsc, oneshot};
 use tokio::task::{Id, JoinSet};
 
-use crate::datapath::Order;
+use crate::datapath::WorkerCommand;
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{self, Event};
 use crate::runtime::actor::Mailbox;
 use crate::segment::migration::wire::Part;
-use crate::segment::{MAILBOX, Message, SegmentActor, Shared};
+use crate::segment::{MAILBOX_CAPACITY, Message, NodeContext, SegmentActor};
 
-/// How long to wait before a refused or unknown re-assignment is tried again.
+/// Delay before retrying a reassignment that was rejected or whose outcome is unknown.
 const REASSIGN_RETRY: Duration = Duration::from_millis(200);
 
-/// The mailbox of each segment's actor on this node, where it has one.
+/// The mailboxes of the segment actors running on this node.
 #[derive(Clone)]
-pub struct Routes(Arc<Table>);
+pub struct Mailboxes(Arc<Table>);
 
 struct Table {
     mailboxes: [ArcSwapOption<Mailbox<Message>>; Segment::COUNT],
@@ -45,21 +45,21 @@ struct Table {
     holds_addresses: AtomicBool,
 }
 
-impl Default for Routes {
+impl Default for Mailboxes {
     fn default() -> Self {
         let mailboxes = [const { ArcSwapOption::const_empty() }; Segment::COUNT];
         let leaving = [const { AtomicBool::new(false) }; Segment::COUNT];
         let (address_moved, holds_addresses) = (Notify::new(), AtomicBool::new(false));
-        Routes(Arc::new(Table { mailboxes, leaving, address_moved, holds_addresses }))
+        Mailboxes(Arc::new(Table { mailboxes, leaving, address_moved, holds_addresses }))
     }
 }
 
-impl Routes {
-    pub fn to(&self, segment: Segment) -> Option<Mailbox<Message>> {
+impl Mailboxes {
+    pub fn get(&self, segment: Segment) -> Option<Mailbox<Message>> {
         self.0.mailboxes[usize::from(segment.0)].load().as_deref().cloned()
     }
 
-    /// Closed here, for a node that has not got it yet.
+    /// Returns whether the segment is closed here for a move that has not completed.
     pub fn is_leaving(&self, segment: Segment) -> bool {
         self.0.leaving[usize::from(segment.0)].load(Ordering::Relaxed)
     }
@@ -68,17 +68,18 @@ impl Routes {
         self.0.leaving[usize::from(segment.0)].store(leaving, Ordering::Relaxed);
     }
 
-    /// How many segments are served here.
+    /// Returns the number of segments served here.
     pub fn served(&self) -> usize {
         self.0.mailboxes.iter().filter(|route| route.load().is_some()).count()
     }
 
-    /// Waits until segment 0, with which the service addresses go, is taken up or given up. For one waiter.
+    /// Waits until this node starts or stops serving segment 0, which carries the service addresses. Supports one
+    /// waiter.
     pub async fn address_moved(&self) {
         self.0.address_moved.notified().await;
     }
 
-    /// Whether the neighbours have been told that the service addresses are here. Behind segment 0 by a moment.
+    /// Returns whether this node has announced the service addresses to its neighbours. Lags slightly behind segment 0.
     pub fn holds_addresses(&self) -> bool {
         self.0.holds_addresses.load(Ordering::Relaxed)
     }
@@ -95,51 +96,52 @@ impl Routes {
     }
 }
 
-impl std::fmt::Debug for Routes {
+impl std::fmt::Debug for Mailboxes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Routes({} served)", self.served())
+        write!(f, "Mailboxes({} served)", self.served())
     }
 }
 
-/// What planned moves want (`moves`).
+/// A request from a planned move (`migration`).
 #[derive(Debug)]
-pub enum Wish {
-    /// Pauses the recovery of stale SAs in these segments. All clones of `waiting` are dropped once no rekey is under way.
+pub enum SupervisorRequest {
+    /// Pauses the recovery of stale SAs in these segments. All clones of `waiting` are dropped once no rekey is
+    /// pending.
     PauseRecovery { segments: Vec<Segment>, waiting: mpsc::Sender<()> },
-    /// Ends the actors of these segments, in the epochs named, and tells what the next owner needs. A segment that is
-    /// not served in that epoch, or whose actor fails, is left out of the answer.
+    /// Stops the actors of these segments, in the given epochs, and returns the state for the next owner. Omits
+    /// segments that are not served in that epoch or whose actor fails.
     Close { segments: Vec<(Segment, Epoch)>, to: NodeId, answer: oneshot::Sender<Vec<Part>> },
-    /// Takes segments that were closed again, each under a new epoch, unless somebody else has got them. Answers when
-    /// it is decided for all.
+    /// Reassigns closed segments to this node in new epochs, unless another node owns them. Responds once all are
+    /// settled.
     Reclaim { segments: Vec<(Segment, Epoch)>, answer: oneshot::Sender<()> },
 }
 
-/// Wishes that wait.
-pub const WISHES: usize = 16;
+/// Capacity of the request queue.
+pub const REQUEST_QUEUE_LEN: usize = 16;
 
-pub struct Roster {
-    shared: Shared,
+pub struct Supervisor {
+    context: NodeContext,
     me: NodeId,
     incarnation: Incarnation,
-    routes: Routes,
+    mailboxes: Mailboxes,
     running: BTreeMap<Segment, Epoch>,
-    /// Closed for a planned move: these epochs are over here.
+    /// Segments closed for a planned move, with the epoch that has ended here.
     closed: BTreeMap<Segment, Epoch>,
-    /// Who owned each segment, as the last grant said: whom a handover comes from.
+    /// Each segment's owner in its latest grant, reported as the source of a handover.
     owners: BTreeMap<Segment, NodeId>,
     actors: JoinSet<()>,
-    /// Whose end a task's end is.
+    /// The segment and epoch of each actor task.
     segments: HashMap<Id, (Segment, Epoch)>,
 }
 
-impl Roster {
-    pub fn new(shared: Shared, incarnation: Incarnation, routes: Routes) -> Roster {
-        let me = shared.cluster.node();
-        Roster {
-            shared,
+impl Supervisor {
+    pub fn new(context: NodeContext, incarnation: Incarnation, mailboxes: Mailboxes) -> Supervisor {
+        let me = context.cluster.node();
+        Supervisor {
+            context,
             me,
             incarnation,
-            routes,
+            mailboxes,
             running: BTreeMap::new(),
             closed: BTreeMap::new(),
             owners: BTreeMap::new(),
@@ -148,63 +150,68 @@ impl Roster {
         }
     }
 
-    /// For ever. `applied` was subscribed to before the incarnation was proposed, so no grant is missed.
-    pub async fn run(mut self, mut applied: broadcast::Receiver<Applied>, mut wishes: mpsc::Receiver<Wish>) {
-        let mut enforced = self.shared.gateway.enforced();
-        self.follow_all().await;
+    /// Runs until the cluster shuts down. Subscribe `applied` before proposing the incarnation, so that no grant is
+    /// missed.
+    pub async fn run(
+        mut self,
+        mut applied: broadcast::Receiver<Applied>,
+        mut requests: mpsc::Receiver<SupervisorRequest>,
+    ) {
+        let mut enforced = self.context.gateway.enforced();
+        self.reconcile_all().await;
         loop {
             tokio::select! {
                 Ok(()) = enforced.changed() => {
-                    self.follow_all().await;
-                    self.to_all(|| Message::Reconfigured).await;
+                    self.reconcile_all().await;
+                    self.broadcast(|| Message::Reconfigured).await;
                 }
-                told = applied.recv() => match told {
-                    Ok(Applied::Command { touched, .. }) => self.touched(&touched).await,
+                notification = applied.recv() => match notification {
+                    Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
                     Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
-                        self.follow_all().await;
-                        self.shared.gateway.follow(&self.shared.cluster.state());
-                        self.to_all(|| Message::TouchedAll).await;
+                        self.reconcile_all().await;
+                        self.context.gateway.follow(&self.context.cluster.state());
+                        self.broadcast(|| Message::TouchedAll).await;
                     }
                     Err(RecvError::Closed) => return,
                 },
-                Some(wish) = wishes.recv() => self.fulfil(wish).await,
+                Some(request) = requests.recv() => self.handle_request(request).await,
                 Some(ended) = self.actors.join_next_with_id() => {
                     let (id, how) = match ended {
                         Ok((id, ())) => (id, None),
                         Err(error) => (error.id(), Some(error.to_string())),
                     };
-                    self.ended(id, how).await;
+                    self.on_actor_exit(id, how).await;
                 }
             }
         }
     }
 
-    async fn touched(&mut self, touched: &[Touched]) {
+    async fn on_applied(&mut self, touched: &[Touched]) {
         let mut grants = Vec::new();
         for touched in touched {
             match *touched {
                 Touched::Segment(segment) => grants.push(segment),
                 Touched::Ike(spi) => {
-                    if let Some(mailbox) = self.routes.to(spi.segment()) {
+                    if let Some(mailbox) = self.mailboxes.get(spi.segment()) {
                         mailbox.send(Message::Touched(spi)).await;
                     }
                 }
-                Touched::Configuration => self.shared.gateway.follow(&self.shared.cluster.state()),
+                Touched::Configuration => self.context.gateway.follow(&self.context.cluster.state()),
                 Touched::Cluster | Touched::Members | Touched::Cookies | Touched::Tokens => {}
             }
         }
-        self.follow(&grants).await;
+        self.reconcile(&grants).await;
     }
 
-    async fn follow_all(&mut self) {
+    async fn reconcile_all(&mut self) {
         let all: Vec<Segment> = Segment::all().collect();
-        self.follow(&all).await;
+        self.reconcile(&all).await;
     }
 
-    /// Starts and stops actors until they are what the grants of these segments say.
-    async fn follow(&mut self, segments: &[Segment]) {
-        let (begun, now) = (Instant::now(), SystemClock.now());
-        let state = self.shared.cluster.state();
+    /// Starts and stops actors to match the grants of these segments.
+    async fn reconcile(&mut self, segments: &[Segment]) {
+        let (start_time, now) = (Instant::now(), SystemClock.now());
+        let state = self.context.cluster.state();
         let mut started: BTreeMap<(Cause, Option<NodeId>), (usize, Grant)> = BTreeMap::new();
         for &segment in segments {
             let grant = state.segment(segment);
@@ -216,49 +223,49 @@ impl Roster {
                 continue;
             }
             if self.closed.remove(&segment).is_some() {
-                self.routes.set_leaving(segment, false);
+                self.mailboxes.set_leaving(segment, false);
             }
-            let ours = grant.state.is_served()
+            let is_owned = grant.state.is_served()
                 && grant
                     .owner
                     .is_some_and(|owner| (owner.node, owner.incarnation) == (self.me, self.incarnation));
             match self.running.get(&segment) {
-                Some(&epoch) if ours && epoch == grant.epoch => continue,
+                Some(&epoch) if is_owned && epoch == grant.epoch => continue,
                 Some(_) => self.stop(segment).await,
                 None => {}
             }
-            // Taken up once a configuration is in force, and not given up for the want of one: an epoch that was given up
-            // never comes back.
-            if ours && self.shared.gateway.may_serve() {
+            // A segment starts only once a configuration is in force, but is never stopped for lack of one: a stopped
+            // epoch cannot resume.
+            if is_owned && self.context.gateway.may_serve() {
                 self.start(segment, grant.epoch).await;
                 started.entry((grant.cause, before)).or_insert((0, grant)).0 += 1;
             }
         }
-        self.shared.observe.metrics().segments_owned.set(self.running.len() as i64);
+        self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
         for ((cause, from), (count, grant)) in started {
-            // What this process has never seen owned was its own before its start.
+            // After a restart, a segment with no known previous owner belonged to this node.
             let from = from.or((cause == Cause::Restarted).then_some(self.me));
             let name = |node: NodeId| state.members().get(node).map(|member| member.name.clone());
-            self.shared.observe.emit(Event::Handover {
+            self.context.observe.emit(Event::Handover {
                 from: from.and_then(name),
                 to: name(self.me).unwrap_or_default(),
                 segments: count as u32,
                 cause: cause_of(cause),
                 detect_ms: grant.silent_ms as f64,
                 commit_ms: self.commit_ms(grant, from, now) as f64,
-                resume_ms: begun.elapsed().as_secs_f64() * 1e3,
+                resume_ms: start_time.elapsed().as_secs_f64() * 1e3,
             });
         }
     }
 
-    /// From the decision to its apply here. Where the owner before was silent that is what is left of the time since we
-    /// heard it last, by our own clock; else by the time that all nodes go by.
+    /// Returns the time from the decision until it was applied here. After a silent owner, this is the local time since
+    /// its last frame minus the detection time. Otherwise it is measured in cluster time.
     fn commit_ms(&self, grant: Grant, from: Option<NodeId>, now: Millis) -> u64 {
-        let heard = from.and_then(|node| self.shared.lookout.heard_at(node));
-        match heard.filter(|_| grant.cause == Cause::NodeSilent && grant.silent_ms > 0) {
-            Some(heard) => now.since(heard).saturating_sub(grant.silent_ms),
+        let last_frame = from.and_then(|node| self.context.monitor.last_heard(node));
+        match last_frame.filter(|_| grant.cause == Cause::NodeSilent && grant.silent_ms > 0) {
+            Some(last_frame) => now.since(last_frame).saturating_sub(grant.silent_ms),
             None => {
-                let applied = self.shared.calendar.utc().0.saturating_sub(SystemClock.now().since(now));
+                let applied = self.context.cluster_clock.utc().0.saturating_sub(SystemClock.now().since(now));
                 applied.saturating_sub(grant.since.0)
             }
         }
@@ -266,51 +273,51 @@ impl Roster {
 
     async fn start(&mut self, segment: Segment, epoch: Epoch) {
         let guard = Guard { segment, epoch, incarnation: self.incarnation };
-        let (mailbox, receiver) = Mailbox::new("segment", MAILBOX);
-        let actor = SegmentActor::new(self.shared.clone(), guard).await;
+        let (mailbox, receiver) = Mailbox::new("segment", MAILBOX_CAPACITY);
+        let actor = SegmentActor::new(self.context.clone(), guard).await;
         let task = self.actors.spawn(actor.run(receiver));
         self.segments.insert(task.id(), (segment, epoch));
         self.running.insert(segment, epoch);
-        self.routes.set(segment, Some(mailbox));
+        self.mailboxes.set(segment, Some(mailbox));
     }
 
-    /// Closes the mailbox; the actor ends by itself. What it has in flight is refused at apply.
+    /// Closes the mailbox, which stops the actor. Its in-flight proposals are rejected when applied.
     async fn stop(&mut self, segment: Segment) {
         self.running.remove(&segment);
-        self.routes.set(segment, None);
-        if self.shared.worker.tell(segment, vec![Order::Unserve { segment }]).await.is_err() {
-            tracing::debug!(%segment, "the packet worker is gone");
+        self.mailboxes.set(segment, None);
+        if self.context.worker.send(segment, vec![WorkerCommand::Unserve { segment }]).await.is_err() {
+            tracing::debug!(%segment, "the packet worker has stopped");
         }
     }
 
-    /// An actor is gone. Where nobody stopped it, it has panicked: the segment is silent until an assignment with a
-    /// new epoch is applied.
-    async fn ended(&mut self, id: Id, how: Option<String>) {
+    /// Handles the exit of an actor. One that was not stopped has panicked, and its segment is unserved until an
+    /// assignment with a new epoch is applied.
+    async fn on_actor_exit(&mut self, id: Id, how: Option<String>) {
         let Some((segment, epoch)) = self.segments.remove(&id) else { return };
         if self.running.get(&segment) != Some(&epoch) {
             return;
         }
-        tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), "the actor of a segment is gone");
-        self.shared.observe.metrics().actor_restarts.inc();
+        tracing::error!(%segment, %epoch, how = how.as_deref().unwrap_or("ended"), "segment actor exited unexpectedly");
+        self.context.observe.metrics().actor_restarts.inc();
         self.stop(segment).await;
-        tokio::spawn(self.take_again(segment, epoch, Cause::ActorFailed));
+        tokio::spawn(self.reclaim(segment, epoch, Cause::ActorFailed));
     }
 
-    /// Until somebody, we or the leader, has given the segment a new epoch.
-    fn take_again(
+    /// Proposes assigning the segment to this node until this node or the leader has given it a new epoch.
+    fn reclaim(
         &self,
         segment: Segment,
         epoch: Epoch,
         cause: Cause,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let cluster = self.shared.cluster.clone();
+        let cluster = self.context.cluster.clone();
         let assign = Command::Assign(Assign {
             segments: vec![(segment, epoch)],
             to: self.me,
             incarnation: self.incarnation,
             standby: cluster.state().segment(segment).standby,
             cause,
-            at: self.shared.calendar.utc(),
+            at: self.context.cluster_clock.utc(),
             takeover: None,
         });
         async move {
@@ -322,47 +329,47 @@ impl Roster {
         }
     }
 
-    async fn fulfil(&mut self, wish: Wish) {
-        match wish {
-            Wish::PauseRecovery { segments, waiting } => {
-                for mailbox in segments.into_iter().filter_map(|segment| self.routes.to(segment)) {
+    async fn handle_request(&mut self, request: SupervisorRequest) {
+        match request {
+            SupervisorRequest::PauseRecovery { segments, waiting } => {
+                for mailbox in segments.into_iter().filter_map(|segment| self.mailboxes.get(segment)) {
                     let pause = Message::PauseRecovery(waiting.clone());
                     tokio::spawn(async move { mailbox.send(pause).await });
                 }
             }
-            Wish::Close { segments, to, answer } => {
+            SupervisorRequest::Close { segments, to, answer } => {
                 let mut parts = JoinSet::new();
                 for (segment, epoch) in segments {
                     if self.running.get(&segment) != Some(&epoch) {
                         continue;
                     }
-                    let Some(mailbox) = self.routes.to(segment) else { continue };
+                    let Some(mailbox) = self.mailboxes.get(segment) else { continue };
                     self.running.remove(&segment);
-                    self.routes.set(segment, None);
+                    self.mailboxes.set(segment, None);
                     self.closed.insert(segment, epoch);
-                    self.routes.set_leaving(segment, true);
+                    self.mailboxes.set_leaving(segment, true);
                     parts.spawn(async move {
                         let (answer, part) = oneshot::channel();
                         mailbox.send(Message::Close { to, answer }).await;
                         part.await.ok()
                     });
                 }
-                self.shared.observe.metrics().segments_owned.set(self.running.len() as i64);
+                self.context.observe.metrics().segments_owned.set(self.running.len() as i64);
                 tokio::spawn(async move {
                     let parts: Vec<Part> = parts.join_all().await.into_iter().flatten().collect();
-                    // Who has asked may be gone; what was closed is reclaimed by who finds it so.
+                    // The requester may be gone; closed segments are reclaimed when they are found closed.
                     let _ = answer.send(parts);
                 });
             }
-            Wish::Reclaim { segments, answer } => {
+            SupervisorRequest::Reclaim { segments, answer } => {
                 let mut again = JoinSet::new();
                 for (segment, epoch) in segments {
-                    // Also where the actor was never reached: nothing else would bring it back.
+                    // Also reclaim segments whose actor Close never reached: nothing else would restart them.
                     self.running.remove(&segment);
-                    self.routes.set(segment, None);
+                    self.mailboxes.set(segment, None);
                     self.closed.insert(segment, epoch);
-                    self.routes.set_leaving(segment, true);
-                    again.spawn(self.take_again(segment, epoch, Cause::Moved));
+                    self.mailboxes.set_leaving(segment, true);
+                    again.spawn(self.reclaim(segment, epoch, Cause::Moved));
                 }
                 tokio::spawn(async move {
                     again.join_all().await;
@@ -372,16 +379,16 @@ impl Roster {
         }
     }
 
-    async fn to_all(&self, message: impl Fn() -> Message) {
-        for mailbox in self.running.keys().filter_map(|&segment| self.routes.to(segment)) {
+    async fn broadcast(&self, message: impl Fn() -> Message) {
+        for mailbox in self.running.keys().filter_map(|&segment| self.mailboxes.get(segment)) {
             mailbox.send(message()).await;
         }
     }
 }
 
-impl std::fmt::Debug for Roster {
+impl std::fmt::Debug for Supervisor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Roster({} of {} segments run)", self.running.len(), Segment::COUNT)
+        write!(f, "Supervisor({} of {} segments running)", self.running.len(), Segment::COUNT)
     }
 }
 
@@ -408,79 +415,79 @@ mod tests {
     use crate::test_support::{configure, end, enforce, member, until};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_segment_whose_actor_panics_comes_back_under_a_new_epoch() {
+    async fn panicked_actor_restarts_in_new_epoch() {
         let dir = tempfile::tempdir().unwrap();
-        let (shared, routes, stop) = member(dir.path()).await;
-        until(|| routes.served() == Segment::COUNT).await;
+        let (context, mailboxes, stop) = member(dir.path()).await;
+        until(|| mailboxes.served() == Segment::COUNT).await;
         let (broken, other) = (Segment(7), Segment(8));
-        let epoch = |segment| shared.cluster.state().segment(segment).epoch;
+        let epoch = |segment| context.cluster.state().segment(segment).epoch;
         let (before, unaffected) = (epoch(broken), epoch(other));
 
-        routes.to(broken).unwrap().send(Message::Panic).await;
+        mailboxes.get(broken).unwrap().send(Message::Panic).await;
         until(|| epoch(broken) > before).await;
-        assert_eq!(shared.cluster.state().segment(broken).cause, Cause::ActorFailed);
-        until(|| routes.served() == Segment::COUNT).await;
+        assert_eq!(context.cluster.state().segment(broken).cause, Cause::ActorFailed);
+        until(|| mailboxes.served() == Segment::COUNT).await;
         assert_eq!(epoch(broken).0, before.0 + 1, "one assignment, not several");
         assert_eq!(epoch(other), unaffected);
-        end(&shared, &stop).await;
+        end(&context, &stop).await;
     }
 
-    /// Else the first packets for its clients would leave in clear (I8).
+    /// Otherwise the first packets for its clients would leave in cleartext (I8).
     #[test]
-    fn nothing_is_served_by_a_configuration_before_its_networks_are_routed() {
+    fn segments_start_only_after_networks_are_routed() {
         let dir = tempfile::tempdir().unwrap();
         let start = async || {
-            let (shared, routes, stop) = member(dir.path()).await;
-            let state = shared.cluster.state();
-            (shared, routes, stop, state)
+            let (context, mailboxes, stop) = member(dir.path()).await;
+            let state = context.cluster.state();
+            (context, mailboxes, stop, state)
         };
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let (shared, routes, stop, state) = start().await;
-            assert!(shared.gateway.has(&state), "none is wanted and none is there");
-            until(|| routes.served() == Segment::COUNT).await;
-            configure(&shared).await;
-            assert_eq!(shared.gateway.load().revision, 0, "agreed on, not in force");
-            assert!(!shared.gateway.has(&shared.cluster.state()));
-            // What runs goes on when its grant is looked at again.
+            let (context, mailboxes, stop, state) = start().await;
+            assert!(context.gateway.is_up_to_date(&state), "no configuration is committed or in force");
+            until(|| mailboxes.served() == Segment::COUNT).await;
+            configure(&context).await;
+            assert_eq!(context.gateway.load().revision, 0, "committed but not in force");
+            assert!(!context.gateway.is_up_to_date(&context.cluster.state()));
+            // Running actors continue when their grant is reconciled again.
             let standby =
                 Command::SetStandby(SetStandby { segments: vec![(Segment(3), Epoch(1))], standby: None });
-            shared.cluster.propose(standby).await.unwrap();
-            shared.cluster.barrier().await.unwrap();
-            assert_eq!(routes.served(), Segment::COUNT);
-            enforce(&shared);
-            assert_eq!(shared.gateway.load().revision, 1);
-            assert!(shared.gateway.has(&shared.cluster.state()));
-            end(&shared, &stop).await;
+            context.cluster.propose(standby).await.unwrap();
+            context.cluster.barrier().await.unwrap();
+            assert_eq!(mailboxes.served(), Segment::COUNT);
+            enforce(&context);
+            assert_eq!(context.gateway.load().revision, 1);
+            assert!(context.gateway.is_up_to_date(&context.cluster.state()));
+            end(&context, &stop).await;
         });
         drop(runtime);
-        // With a start the configuration is in the log, and the routes of the process before are gone.
+        // After a restart, the configuration is in the log but the previous process's routes are gone.
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let (shared, routes, stop, _) = start().await;
-            let ours = || shared.cluster.state().segment(Segment(255)).epoch == Epoch(2);
-            until(ours).await;
+            let (context, mailboxes, stop, _) = start().await;
+            let is_owned = || context.cluster.state().segment(Segment(255)).epoch == Epoch(2);
+            until(is_owned).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
-            assert_eq!(routes.served(), 0);
-            enforce(&shared);
-            until(|| routes.served() == Segment::COUNT).await;
-            end(&shared, &stop).await;
+            assert_eq!(mailboxes.served(), 0);
+            enforce(&context);
+            until(|| mailboxes.served() == Segment::COUNT).await;
+            end(&context, &stop).await;
         });
     }
 
-    /// The grants of the process before are in the log; its incarnation is not ours.
+    /// The log still holds the grants of the previous incarnation.
     #[test]
-    fn each_start_has_an_incarnation_and_epochs_of_its_own() {
+    fn each_start_gets_new_incarnation_and_epochs() {
         let dir = tempfile::tempdir().unwrap();
         let mut seen = Vec::new();
         for _ in 0..3 {
-            // A runtime for each start: with it the actors end, as with a process.
+            // One runtime per start: dropping it stops the actors, like a process exit.
             let runtime = tokio::runtime::Runtime::new().unwrap();
             seen.push(runtime.block_on(async {
-                let (shared, routes, stop) = member(dir.path()).await;
-                until(|| routes.served() == Segment::COUNT).await;
-                let grant = shared.cluster.state().segment(Segment(0));
-                end(&shared, &stop).await;
+                let (context, mailboxes, stop) = member(dir.path()).await;
+                until(|| mailboxes.served() == Segment::COUNT).await;
+                let grant = context.cluster.state().segment(Segment(0));
+                end(&context, &stop).await;
                 (grant.owner.unwrap().incarnation, grant.epoch)
             }));
         }

@@ -1,11 +1,11 @@
-//! An actor beside the one that the node runs: what it makes of a state that has gone on.
+//! Tests a second actor, run beside the node's own, against state that changes underneath it.
 
 use crypto::Secret;
 use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::policy::{AdditionalKe, IkeProposal};
-use ipsec::record::{IkeKeys, NewChild, Outstanding, PeerSupports, Phase, Purpose, Side, Why};
+use ipsec::record::{CloseReason, IkeKeys, NewChild, Outstanding, PeerSupports, Phase, Purpose, Side};
 use ipsec::types::{MessageId, Revision};
 use raft::state::{Assign, Cause, NodeId};
 
@@ -63,7 +63,7 @@ pub(crate) fn established() -> IkeRecord {
     }
 }
 
-/// Has its owner make it, and gives what that one may do.
+/// Commits `record` as the segment's owner, and returns the owner's guard.
 async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
     let grant = cluster.state().segment(SEGMENT);
     let guard = Guard { segment: SEGMENT, epoch: grant.epoch, incarnation: grant.owner.unwrap().incarnation };
@@ -85,66 +85,66 @@ fn next_epoch(guard: Guard, to: NodeId) -> Command {
     })
 }
 
-/// A node that was cut off applies in one batch what it has missed: its blocks are the next owner's.
+/// A reconnected node applies all missed entries in one batch; the blocks in them belong to the next owner.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_actor_whose_epoch_is_over_follows_nothing() {
+async fn actor_ignores_records_after_its_epoch() {
     let dir = tempfile::tempdir().unwrap();
-    let (shared, routes, stop) = member(dir.path()).await;
-    until(|| routes.served() == Segment::COUNT).await;
-    let cluster = shared.cluster.clone();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let cluster = context.cluster.clone();
     let guard = establish(&cluster, established()).await;
     let before = cluster.state();
-    let mut actor = SegmentActor::new(shared.clone(), guard).await;
+    let mut actor = SegmentActor::new(context.clone(), guard).await;
     assert_eq!(actor.installed.len(), 1);
     actor.installed.clear();
-    assert_eq!(actor.follow(&before, IKE).len(), 1);
+    assert_eq!(actor.sync_record(&before, IKE).len(), 1);
 
     cluster.propose(next_epoch(guard, cluster.node())).await.unwrap();
     let after = cluster.state();
     let block = |state: &State| state.record(IKE).unwrap().children[0].block;
-    assert!(block(&after) != block(&before), "the next epoch has a block of its own");
-    assert!(actor.follow(&after, IKE).is_empty());
-    assert!(SegmentActor::new(shared.clone(), guard).await.installed.is_empty());
-    end(&shared, &stop).await;
+    assert!(block(&after) != block(&before), "the next epoch gets a new block");
+    assert!(actor.sync_record(&after, IKE).is_empty());
+    assert!(SegmentActor::new(context.clone(), guard).await.installed.is_empty());
+    end(&context, &stop).await;
 }
 
-/// The entry is applied here before the leader has told what became of it.
+/// The entry is applied locally before the leader reports its outcome.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_actor_that_closes_still_removes_what_has_ended() {
+async fn closing_actor_removes_deleted_child_sas() {
     let dir = tempfile::tempdir().unwrap();
-    let (shared, routes, stop) = member(dir.path()).await;
-    until(|| routes.served() == Segment::COUNT).await;
-    let cluster = shared.cluster.clone();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let cluster = context.cluster.clone();
     let guard = establish(&cluster, established()).await;
-    let mut actor = SegmentActor::new(shared.clone(), guard).await;
+    let mut actor = SegmentActor::new(context.clone(), guard).await;
     assert_eq!(actor.installed.len(), 1);
     actor.commits.spawn(async move {
-        // The actor that the node runs may change the record meanwhile.
+        // The node's own actor may change the record concurrently.
         while let Some(revision) = cluster.state().record(IKE).map(|record| record.revision) {
-            let steps = vec![Step::Remove { why: Why::Superseded }];
+            let steps = vec![Step::Remove { why: CloseReason::Superseded }];
             let _ = cluster
                 .propose(Command::Sa(Change { guard, spi: IKE, revision, at: Millis(2), steps }))
                 .await;
         }
         cluster.barrier().await.unwrap();
-        Settled::Reserve
+        Completion::Reserve
     });
     actor.settle(Duration::from_secs(30)).await;
     assert!(actor.installed.is_empty());
-    end(&shared, &stop).await;
+    end(&context, &stop).await;
 }
 
-/// Else what its peer sends right after the answer is lost: the answer is not committed yet.
+/// Otherwise packets that the peer sends right after its response are lost, since the response is not committed yet.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_worker_hears_which_child_is_asked_for() {
+async fn worker_expects_requested_child_sa() {
     let dir = tempfile::tempdir().unwrap();
-    let (shared, routes, stop) = member(dir.path()).await;
-    until(|| routes.served() == Segment::COUNT).await;
-    let cluster = shared.cluster.clone();
-    let asked = ChildSpi((7 << 24) | 0x200);
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let cluster = context.cluster.clone();
+    let requested = ChildSpi((7 << 24) | 0x200);
     let child = NewChild {
         name: "net".into(),
-        spi_in: asked,
+        spi_in: requested,
         nonce: vec![1; 32],
         private: None,
         additional: AdditionalKe::NONE,
@@ -153,35 +153,38 @@ async fn the_worker_hears_which_child_is_asked_for() {
     let outstanding = Some(Outstanding { message_id: MessageId(0), octets: vec![1; 40], purpose });
     let record = IkeRecord { next_request: MessageId(1), outstanding, ..established() };
     let guard = establish(&cluster, record).await;
-    let mut actor = SegmentActor::new(shared.clone(), guard).await;
-    assert_eq!(actor.expected, HashMap::from([(IKE, asked)]), "also a new owner");
-    let mut orders = Vec::new();
-    actor.expect(IKE, Some(asked), &mut orders);
-    assert!(orders.is_empty(), "told once");
-    actor.expect(IKE, None, &mut orders);
-    assert!(matches!(orders[..], [WorkerOrder::Expect { ike: IKE, child: None }]));
-    end(&shared, &stop).await;
+    let mut actor = SegmentActor::new(context.clone(), guard).await;
+    assert_eq!(actor.expected, HashMap::from([(IKE, requested)]), "a new owner also expects it");
+    let mut commands = Vec::new();
+    actor.expect(IKE, Some(requested), &mut commands);
+    assert!(commands.is_empty(), "the command is sent only once");
+    actor.expect(IKE, None, &mut commands);
+    assert!(matches!(commands[..], [WorkerOrder::Expect { ike: IKE, child: None }]));
+    end(&context, &stop).await;
 }
 
 /// A newer revision than the one in force here may have admitted the SA.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_owner_closes_an_unconfigured_sa_only_under_the_newest_revision() {
     let dir = tempfile::tempdir().unwrap();
-    let (shared, routes, stop) = member(dir.path()).await;
-    until(|| routes.served() == Segment::COUNT).await;
-    configure(&shared).await;
-    let cluster = shared.cluster.clone();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    configure(&context).await;
+    let cluster = context.cluster.clone();
     let guard = establish(&cluster, established()).await;
     let phase = || cluster.state().record(IKE).unwrap().phase;
-    let mut actor = SegmentActor::new(shared.clone(), guard).await;
-    actor.timeouts().await;
+    let mut actor = SegmentActor::new(context.clone(), guard).await;
+    actor.handle_timeouts().await;
     assert!(actor.commits.is_empty());
     let installed = &actor.installed.values().next().unwrap().child;
-    assert!(installed.local_ts.is_empty() && installed.remote_ts.is_empty(), "it carries nothing meanwhile");
+    assert!(
+        installed.local_ts.is_empty() && installed.remote_ts.is_empty(),
+        "the SA carries no traffic meanwhile"
+    );
     cluster.propose(next_epoch(guard, cluster.node())).await.unwrap();
     assert_eq!(phase(), Phase::Established);
-    enforce(&shared);
-    until(|| phase() == Phase::Closing { why: Why::Unconfigured }).await;
+    enforce(&context);
+    until(|| phase() == Phase::Closing { why: CloseReason::Unconfigured }).await;
     assert!(cluster.state().record(IKE).unwrap().children.is_empty());
-    end(&shared, &stop).await;
+    end(&context, &stop).await;
 }

@@ -1,4 +1,4 @@
-//! The replicated state as the IKE engine of one segment sees it, together with what the packet side knows.
+//! The IKE engine's view of one segment: the replicated state, plus datapath statistics.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,41 +7,41 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipsec::ike::{CookieSecrets, View};
 use ipsec::policy::{Identity, Pool};
-use ipsec::record::{Farewell, IkeRecord};
+use ipsec::record::{IkeRecord, Tombstone};
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use raft::state::State;
 use tokio::sync::Notify;
 
-use crate::datapath::Handle;
+use crate::datapath::DatapathHandle;
 
-/// Inner addresses that proposals of this node carry and that are not in the state yet: two segments that decide at
-/// the same time would else choose the same one, and one client would have to ask again.
+/// Inner addresses in this node's pending proposals. Without this reservation, two segments deciding concurrently could
+/// choose the same address, and one client would have to retry.
 #[derive(Clone, Debug, Default)]
-pub struct Promised(Arc<Addresses>);
+pub struct AddressReservations(Arc<Addresses>);
 
 #[derive(Debug, Default)]
 struct Addresses {
-    promised: Mutex<BTreeSet<IpAddr>>,
-    /// Some were given back.
+    reserved: Mutex<BTreeSet<IpAddr>>,
+    /// Notified when addresses are released.
     released: Notify,
 }
 
-impl Promised {
-    /// `None` when another proposal has promised one of them meanwhile; then none is taken.
-    pub fn take(&self, addresses: Vec<IpAddr>) -> Option<Pledge> {
-        let mut promised = self.lock();
-        if addresses.iter().any(|address| promised.contains(address)) {
+impl AddressReservations {
+    /// Reserves all of `addresses`. Returns `None`, and reserves nothing, if another proposal holds any of them.
+    pub fn reserve(&self, addresses: Vec<IpAddr>) -> Option<AddressReservation> {
+        let mut reserved = self.lock();
+        if addresses.iter().any(|address| reserved.contains(address)) {
             return None;
         }
-        promised.extend(&addresses);
-        drop(promised);
-        Some(Pledge { promised: self.clone(), addresses })
+        reserved.extend(&addresses);
+        drop(reserved);
+        Some(AddressReservation { reservations: self.clone(), addresses })
     }
 
-    /// Returns when none of these addresses is promised any more: the state tells who has them.
+    /// Waits until none of `addresses` is reserved. The replicated state then shows their holders.
     pub async fn released(&self, addresses: &[IpAddr]) {
         loop {
-            // Before the look, so that nothing is missed in between.
+            // Register before checking, so that no release is missed.
             let released = self.0.released.notified();
             if !addresses.iter().any(|&address| self.contains(address)) {
                 return;
@@ -55,34 +55,34 @@ impl Promised {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<IpAddr>> {
-        self.0.promised.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.reserved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Addresses that are promised as long as this is held: by the task of the proposal, so also its end without an outcome,
-/// with an actor that is stopped, gives them back.
+/// Keeps addresses reserved until dropped. The proposal's task holds it, so they are also released if the task is
+/// aborted with its actor.
 #[derive(Debug)]
-pub struct Pledge {
-    promised: Promised,
+pub struct AddressReservation {
+    reservations: AddressReservations,
     addresses: Vec<IpAddr>,
 }
 
-impl Drop for Pledge {
+impl Drop for AddressReservation {
     fn drop(&mut self) {
-        let mut promised = self.promised.lock();
+        let mut reserved = self.reservations.lock();
         self.addresses.iter().for_each(|address| {
-            promised.remove(address);
+            reserved.remove(address);
         });
-        drop(promised);
-        self.promised.0.released.notify_waiters();
+        drop(reserved);
+        self.reservations.0.released.notify_waiters();
     }
 }
 
 pub struct SegmentView<'a> {
     pub state: Arc<State>,
     pub segment: Segment,
-    pub promised: &'a Promised,
-    pub worker: &'a Handle,
+    pub reservations: &'a AddressReservations,
+    pub worker: &'a DatapathHandle,
 }
 
 impl std::fmt::Debug for SegmentView<'_> {
@@ -96,8 +96,8 @@ impl View for SegmentView<'_> {
         self.state.record(spi).cloned()
     }
 
-    fn farewell(&self, spi: Spi) -> Option<Arc<Farewell>> {
-        self.state.farewell(spi).cloned()
+    fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>> {
+        self.state.tombstone(spi).cloned()
     }
 
     fn records(&self) -> Vec<Arc<IkeRecord>> {
@@ -113,7 +113,7 @@ impl View for SegmentView<'_> {
     }
 
     fn ike_spi_taken(&self, spi: Spi) -> bool {
-        self.state.record(spi).is_some() || self.state.farewell(spi).is_some()
+        self.state.record(spi).is_some() || self.state.tombstone(spi).is_some()
     }
 
     fn child_spi_taken(&self, spi: ChildSpi) -> bool {
@@ -128,10 +128,16 @@ impl View for SegmentView<'_> {
         self.state.stale().has_child(spi)
     }
 
-    fn free_address(&self, pool: &Pool, peer: &Identity, wish: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
+    fn free_address(
+        &self,
+        pool: &Pool,
+        peer: &Identity,
+        requested: Option<IpAddr>,
+        v4: bool,
+    ) -> Option<IpAddr> {
         let networks = pool.addresses.iter().copied().filter(|network| network.address.is_ipv4() == v4);
-        let busy = |address: IpAddr| self.promised.contains(address);
-        self.state.leases().free_address(networks, peer, wish, self.segment, &busy)
+        let busy = |address: IpAddr| self.reservations.contains(address);
+        self.state.leases().free_address(networks, peer, requested, self.segment, &busy)
     }
 
     fn cookie_secrets(&self) -> CookieSecrets {
@@ -146,8 +152,8 @@ impl View for SegmentView<'_> {
     }
 
     fn last_inbound(&self, child: ChildSpi) -> Option<Millis> {
-        let heard = self.worker.known_stats(child)?.heard_ms.load(Ordering::Relaxed);
-        (heard != 0).then_some(Millis(heard))
+        let last_ms = self.worker.known_stats(child)?.last_inbound_ms.load(Ordering::Relaxed);
+        (last_ms != 0).then_some(Millis(last_ms))
     }
 
     fn is_newest(&self, revision: u64) -> bool {
@@ -155,8 +161,8 @@ impl View for SegmentView<'_> {
     }
 }
 
-/// The IKE SAs of a connection with this peer, in all segments; without one with whatever peer, which takes a look at all that
-/// there are.
+/// Returns the IKE SAs of a connection with `peer`, in all segments. With `None`, matches any peer by scanning all
+/// records.
 pub fn sas_of<'a>(
     state: &'a State,
     connection: &'a str,
@@ -173,33 +179,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_promised_is_given_back_however_the_proposal_ends() {
-        let promised = Promised::default();
+    fn reservation_is_atomic_and_released_on_drop() {
+        let reserved = AddressReservations::default();
         let ip = |last: u8| IpAddr::from([10, 99, 0, last]);
-        let pledge = promised.take(vec![ip(1), ip(2)]).unwrap();
-        assert!(promised.take(vec![ip(3), ip(2)]).is_none(), "one of them is promised");
-        assert!(!promised.contains(ip(3)), "and then none is taken");
-        drop(pledge);
-        assert!(promised.take(vec![ip(3), ip(2)]).is_some());
-        assert!(!promised.contains(ip(2)));
+        let reservation = reserved.reserve(vec![ip(1), ip(2)]).unwrap();
+        assert!(reserved.reserve(vec![ip(3), ip(2)]).is_none(), "one address is already reserved");
+        assert!(!reserved.contains(ip(3)), "a failed reservation holds nothing");
+        drop(reservation);
+        assert!(reserved.reserve(vec![ip(3), ip(2)]).is_some());
+        assert!(!reserved.contains(ip(2)));
     }
 
     #[tokio::test]
-    async fn who_was_slower_waits_until_it_is_given_back() {
-        let promised = Promised::default();
+    async fn released_waits_for_the_requested_addresses() {
+        let reserved = AddressReservations::default();
         let ip = |last: u8| IpAddr::from([10, 99, 0, last]);
-        promised.released(&[ip(1)]).await;
-        let (pledge, other) = (promised.take(vec![ip(1)]).unwrap(), promised.take(vec![ip(2)]).unwrap());
+        reserved.released(&[ip(1)]).await;
+        let (reservation, other) =
+            (reserved.reserve(vec![ip(1)]).unwrap(), reserved.reserve(vec![ip(2)]).unwrap());
         let addresses = [ip(1)];
-        let mut released = std::pin::pin!(promised.released(&addresses));
+        let mut released = std::pin::pin!(reserved.released(&addresses));
         let mut waits = async || {
             let within = std::time::Duration::from_millis(20);
             tokio::time::timeout(within, released.as_mut()).await.is_err()
         };
         assert!(waits().await);
         drop(other);
-        assert!(waits().await, "another one");
-        drop(pledge);
+        assert!(waits().await, "an unrelated address was released");
+        drop(reservation);
         assert!(!waits().await);
     }
 }

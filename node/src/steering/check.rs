@@ -1,4 +1,4 @@
-//! Is this host as the configuration says? Everything that can be found before anything is changed.
+//! Checks the host against the configuration, without changing anything.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::io::netlink::{Address, Link, Netlink};
 
-/// The device of that name. `setting` names where the name is configured.
+/// Looks up a device by name. `setting` is the configuration key to cite in the error.
 pub(super) async fn device(
     netlink: &Netlink,
     name: &str,
@@ -18,21 +18,21 @@ pub(super) async fn device(
     netlink.link(name).await?.ok_or_else(|| SteeringError::NoDevice { device: name.to_owned(), setting })
 }
 
-/// The devices of both sides that are up, each once per mode, with the service addresses that can be answered there.
-/// Appends to `faults` whatever keeps a side or one of its addresses from working. `tun` is the index of the TUN device.
+/// Returns the devices of both sides that are up, once per mode, with the service addresses that they can answer for.
+/// Appends to `errors` every problem with a side or one of its addresses. `tun` is the index of the TUN device.
 pub(super) async fn devices(
     netlink: &Netlink,
     config: &Config,
     addresses: &[Address],
     tun: Option<u32>,
-    faults: &mut Vec<SteeringError>,
+    errors: &mut Vec<SteeringError>,
 ) -> Vec<Device> {
     let mut devices: Vec<Device> = Vec::new();
     for (section, side) in [("outside", &config.outside), ("inside", &config.inside)] {
         let link = match side_link(netlink, section, side).await {
             Ok(link) => link,
             Err(error) => {
-                faults.push(error);
+                errors.push(error);
                 continue;
             }
         };
@@ -43,7 +43,7 @@ pub(super) async fn devices(
                     ips.push(service.ip);
                     own.extend(found);
                 }
-                Err(error) => faults.push(error),
+                Err(error) => errors.push(error),
             }
         }
         if side.mode == Mode::External {
@@ -62,7 +62,7 @@ pub(super) async fn devices(
     devices
 }
 
-/// The device of a side, which must be up, and Ethernet if neighbours resolve service addresses on it.
+/// Returns the device of a side. It must be up, and must be Ethernet if neighbours resolve service addresses on it.
 async fn side_link(netlink: &Netlink, section: &'static str, side: &Side) -> Result<Link, SteeringError> {
     let setting = if section == "outside" { "outside.device" } else { "inside.device" };
     let link = device(netlink, &side.device, setting).await?;
@@ -75,8 +75,8 @@ async fn side_link(netlink: &Netlink, section: &'static str, side: &Side) -> Res
     Ok(link)
 }
 
-/// The node's own address on `link` in the subnet of `service`; only mode `external` works without one. The service
-/// address itself must be on no device but the TUN.
+/// Returns the node's own address on `link` in the subnet of `service`; only mode `external` works without one. Fails
+/// if the service address is on any device but the TUN.
 fn own_address(
     service: &ServiceAddress,
     mode: Mode,
@@ -97,15 +97,16 @@ fn own_address(
     }
 }
 
-/// The MTU for the TUN: the configured one, or less if a relayed packet of that size would not fit the link between the
-/// nodes. There is no such limit while no device has the address `between`: it is translated, or not configured yet.
+/// Returns the TUN's MTU: the configured one, or less if a relayed packet of that size would not fit the link between
+/// the nodes. That limit is skipped while no device has `cluster_address`, which may be translated or not yet
+/// configured.
 //= CL-39
 pub(super) async fn tun_mtu(
     netlink: &Netlink,
     config: &Config,
     addresses: &[Address],
 ) -> Result<u32, SteeringError> {
-    let Some(own) = addresses.iter().find(|own| Some(own.ip) == config.between) else {
+    let Some(own) = addresses.iter().find(|own| Some(own.ip) == config.cluster_address) else {
         return Ok(config.mtu);
     };
     let headers = if own.ip.is_ipv6() { RELAY_HEADERS_V6 } else { RELAY_HEADERS_V4 };
@@ -113,7 +114,7 @@ pub(super) async fn tun_mtu(
     Ok(config.mtu.min(room))
 }
 
-/// Networks that may be routed into the TUN without cutting the node off.
+/// Checks that `networks` can be routed into the TUN without cutting the node off.
 pub(super) async fn networks(
     netlink: &Netlink,
     networks: &[Network],
@@ -130,13 +131,13 @@ pub(super) async fn networks(
         if network.prefix == 0 {
             return Err(SteeringError::DefaultRoute { network: *network });
         }
-        // A host address on the TUN or the loopback device is no link that could be cut off; a service address is
-        // told by its side's prefix.
-        let swallowed = |own: &&ServiceAddress| {
+        // A host address on the TUN or loopback device has no subnet to cut off. A service address is checked with the
+        // prefix of its side.
+        let is_cut_off = |own: &&ServiceAddress| {
             network.contains(own.ip) && network.prefix >= own.prefix && own.prefix < host_prefix(own.ip)
         };
-        if let Some(own) = on_link.iter().find(swallowed) {
-            return Err(SteeringError::Swallows { network: *network, ip: own.ip });
+        if let Some(own) = on_link.iter().find(is_cut_off) {
+            return Err(SteeringError::ContainsNodeAddress { network: *network, ip: own.ip });
         }
     }
     Ok(())
@@ -146,7 +147,7 @@ fn in_subnet(service: &ServiceAddress, own: &Address) -> bool {
     own.ip != service.ip && common_bits(service.ip, own.ip).is_some_and(|bits| bits >= service.prefix)
 }
 
-/// How many bits two addresses of one family have in common from the left.
+/// Returns the length of the common prefix of two addresses, or `None` if their families differ.
 fn common_bits(a: IpAddr, b: IpAddr) -> Option<u8> {
     match (a, b) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((u32::from(a) ^ u32::from(b)).leading_zeros() as u8),

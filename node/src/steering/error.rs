@@ -1,4 +1,4 @@
-//! Why packets cannot be steered to this node, and what the administrator can do about it.
+//! Steering errors and their suggested fixes.
 
 use std::fmt;
 use std::io;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipsec::policy::Network;
 
-use super::{Advice, ServiceAddress};
+use super::{ServiceAddress, SysctlAdvice};
 use crate::io::netlink::NetlinkError;
 
 #[derive(Debug)]
@@ -17,34 +17,34 @@ pub enum SteeringError {
     DeviceDown { device: String },
     /// A configured device is up but has no carrier.
     NoCarrier { device: String },
-    /// The device has no Ethernet address, so nobody asks it "who has".
+    /// The device has no MAC address, so ARP and ND do not apply to it.
     NotEthernet { device: String, section: &'static str },
-    /// The node has no own address on the device in the subnet of the service address.
+    /// The node has no address on the device in the subnet of the service address.
     NoOwnAddress { device: String, service: ServiceAddress },
     /// The administrator has configured a service address as an address of this node.
     AddressInstalled { ip: IpAddr, device: String },
-    /// Somebody else on the link has the service address.
+    /// Another host on the link has the service address.
     AddressTaken { ip: IpAddr, device: String, by: [u8; 6] },
     /// The kernel would not forward packets between the clients and the protected network.
-    NotForwarding(Advice),
+    NotForwarding(SysctlAdvice),
     /// Routing everything into the TUN would take the node off the network.
     DefaultRoute { network: Network },
     /// A network that contains an address of this node.
-    Swallows { network: Network, ip: IpAddr },
+    ContainsNodeAddress { network: Network, ip: IpAddr },
     /// A capability is missing.
     NotPermitted { doing: String, capability: &'static str },
-    /// The kernel refused.
+    /// The kernel rejected a netlink request.
     Netlink(NetlinkError),
-    /// The kernel's packet filter does not do what `shared-mac` needs.
+    /// The nftables filter that `shared-mac` needs cannot be installed.
     Filter(io::Error),
     /// A setting of the host makes `shared-mac` fail.
-    Setting(Advice),
-    /// A packet socket did not work.
+    Setting(SysctlAdvice),
+    /// A packet socket operation failed.
     Packet { doing: String, source: io::Error },
 }
 
 impl SteeringError {
-    /// A step to take: a command or a setting.
+    /// Returns the suggested fix: a command or a setting.
     pub fn fix(&self) -> Option<String> {
         match self {
             SteeringError::NoDevice { setting, .. } => Some(format!("correct {setting} in node.toml")),
@@ -53,21 +53,21 @@ impl SteeringError {
                 Some(format!("set {section}.steering = \"external\""))
             }
             SteeringError::NoOwnAddress { device, service } => {
-                Some(format!("ip address add <an own address>/{} dev {device}", service.prefix))
+                Some(format!("ip address add <node address>/{} dev {device}", service.prefix))
             }
             SteeringError::AddressInstalled { ip, device } => {
-                Some(format!("remove {ip} from {device}: pontoon installs it by itself"))
+                Some(format!("remove {ip} from {device}: pontoon installs it automatically"))
             }
             SteeringError::AddressTaken { ip, .. } => {
-                Some(format!("give the other machine another address than {ip}, or change node.toml"))
+                Some(format!("remove {ip} from the other host, or change node.toml"))
             }
             SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => Some(advice.fix.clone()),
             SteeringError::Filter(_) => Some(
                 "use Linux 5.12 or later with nf_tables (modprobe nf_tables), or steering = \"announce\""
                     .into(),
             ),
-            SteeringError::DefaultRoute { .. } | SteeringError::Swallows { .. } => {
-                Some("name the networks behind the peer more narrowly in gateway.toml".into())
+            SteeringError::DefaultRoute { .. } | SteeringError::ContainsNodeAddress { .. } => {
+                Some("narrow the peer's networks in gateway.toml".into())
             }
             SteeringError::NotPermitted { capability, .. } => {
                 Some(format!("run as root, or with AmbientCapabilities={capability}"))
@@ -78,18 +78,18 @@ impl SteeringError {
         }
     }
 
-    /// Sorts an error of the packet filter.
+    /// Classifies an error of the packet filter.
     pub(super) fn filter(source: io::Error) -> SteeringError {
         match source.kind() {
             io::ErrorKind::PermissionDenied => SteeringError::NotPermitted {
-                doing: "make a packet filter".into(),
+                doing: "create a packet filter".into(),
                 capability: "CAP_NET_ADMIN",
             },
             _ => SteeringError::Filter(source),
         }
     }
 
-    /// Sorts an error of a packet socket.
+    /// Classifies an error of a packet socket.
     pub(super) fn packet(doing: String, source: io::Error) -> SteeringError {
         match source.kind() {
             io::ErrorKind::PermissionDenied => {
@@ -105,7 +105,7 @@ impl From<NetlinkError> for SteeringError {
         // EACCES is not about capabilities: IPv6 is disabled on the device.
         match error.source.raw_os_error() {
             Some(libc::EPERM) => {
-                SteeringError::NotPermitted { doing: error.doing, capability: "CAP_NET_ADMIN" }
+                SteeringError::NotPermitted { doing: error.operation, capability: "CAP_NET_ADMIN" }
             }
             _ => SteeringError::Netlink(error),
         }
@@ -121,11 +121,15 @@ impl fmt::Display for SteeringError {
             SteeringError::DeviceDown { device } => write!(f, "the device {device} is down"),
             SteeringError::NoCarrier { device } => write!(f, "{device} has no carrier"),
             SteeringError::NotEthernet { device, .. } => {
-                write!(f, "{device} is no Ethernet device: nobody can ask it for the service address")
+                write!(
+                    f,
+                    "{device} is not an Ethernet device: neighbours cannot resolve the service address \
+                     on it"
+                )
             }
             SteeringError::NoOwnAddress { device, service } => write!(
                 f,
-                "this node has no own address on {device} in the subnet of {}/{}",
+                "this node has no address on {device} in the subnet of {}/{}",
                 service.ip, service.prefix
             ),
             SteeringError::AddressInstalled { ip, device } => {
@@ -136,11 +140,13 @@ impl fmt::Display for SteeringError {
                 write_mac(f, by)
             }
             SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => write!(f, "{advice}"),
-            SteeringError::Filter(error) => write!(f, "cannot make the packet filter of shared-mac: {error}"),
-            SteeringError::DefaultRoute { network } => {
-                write!(f, "{network} is everything: this node could reach nobody any more")
+            SteeringError::Filter(error) => {
+                write!(f, "cannot create the packet filter for shared-mac: {error}")
             }
-            SteeringError::Swallows { network, ip } => {
+            SteeringError::DefaultRoute { network } => {
+                write!(f, "{network} is a default route: tunnelling it would cut this node off the network")
+            }
+            SteeringError::ContainsNodeAddress { network, ip } => {
                 write!(f, "{network} contains {ip}, an address of this node")
             }
             SteeringError::NotPermitted { doing, capability } => {

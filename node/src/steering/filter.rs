@@ -1,16 +1,17 @@
-//! Mode `shared-mac`: what the kernel forwards into our TUN of the packets that it shows to every node.
+//! Mode `shared-mac`: the nftables filter that selects, from the frames that every node receives, those to forward into
+//! this node's TUN.
 //!
 //! ```text
-//!   frame to the shared address ─┬─ ping to a service address: segment 0 is ours? else drop
-//!                                ├─ inner destination ─> map ─> segment ─> ours? ─> "was meant for this host": forwarded
-//!                                └─ all else: forwarded by nobody, since it came as a group frame
+//!   frame to the shared address ─┬─ ping to a service address: segment 0 owned? else drop
+//!                                ├─ inner destination ─> map ─> segment ─> owned? ─> PACKET_HOST: forwarded
+//!                                └─ all else: not forwarded, because it arrived in a multicast frame
 //! ```
 //!
-//! The kernel forwards nothing that came in a group frame, until a rule says that it was meant for this host. That is
-//! said only of what is served here, so that a packet is forwarded once, and by the node that can seal it. What is for
-//! the service address itself is told apart by the sockets (`io::filter`), except for pings, which the kernel answers.
+//! The kernel forwards no packet from a multicast frame unless a rule sets its type to `PACKET_HOST`. The rules do so
+//! only for owned segments, so each packet is forwarded once, by the node that can seal it. Packets to the service
+//! address itself are filtered at the sockets (`io::filter`), except pings, which the kernel answers.
 //!
-//! A takeover changes the set of owned segments alone, in one transaction, however many clients it concerns.
+//! A takeover changes only the set of owned segments, in one transaction, however many clients are affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +26,7 @@ const TABLE: &str = "pontoon";
 const CHAIN: &str = "shared";
 const OWNED: &str = "owned";
 
-/// The maps of one family: addresses, networks, and where the destination stands in the header.
+/// The host and network maps of one address family, and the position of the destination address in its header.
 #[derive(Clone, Copy)]
 struct Family {
     hosts: &'static str,
@@ -62,19 +63,19 @@ const FAMILIES: [Family; 2] = [
 const PACKET_HOST: u32 = 0;
 const PACKET_MULTICAST: u8 = 2;
 
-/// The kernel's filter, and what it was told.
+/// The nftables table and a copy of its contents.
 #[derive(Debug)]
 pub struct Filter {
     table: Table,
     owned: BTreeSet<Segment>,
-    /// The SAs that lead to an address, newest last.
+    /// The IKE SAs that reach each address, newest last.
     hosts: BTreeMap<IpAddr, Vec<Spi>>,
     sites: BTreeMap<(IpAddr, IpAddr), Vec<Spi>>,
-    known: BTreeMap<Spi, Vec<Selector>>,
+    selectors: BTreeMap<Spi, Vec<Selector>>,
 }
 
 impl Filter {
-    /// For the devices with these names. Nothing is owned and nothing known yet.
+    /// Creates the filter for the named devices, with no owned segments and no SAs.
     pub(super) fn open(devices: &BTreeSet<&str>) -> io::Result<Filter> {
         let mut table = Table::create(TABLE)?;
         let mut changes = vec![
@@ -90,7 +91,7 @@ impl Filter {
         }
         table.commit(&changes)?;
         let (owned, hosts) = (BTreeSet::new(), BTreeMap::new());
-        Ok(Filter { table, owned, hosts, sites: BTreeMap::new(), known: BTreeMap::new() })
+        Ok(Filter { table, owned, hosts, sites: BTreeMap::new(), selectors: BTreeMap::new() })
     }
 
     /// Empties all sets. After a failed update the kernel's sets are unknown, so they must be filled again from the start.
@@ -100,41 +101,44 @@ impl Filter {
         self.owned.clear();
         self.hosts.clear();
         self.sites.clear();
-        self.known.clear();
+        self.selectors.clear();
         Ok(())
     }
 
-    /// Forwards what belongs to these segments, and nothing else.
+    /// Replaces the set of segments whose packets are forwarded.
     pub fn set_owned(&mut self, owned: BTreeSet<Segment>) -> io::Result<()> {
         let elements = |segments: &mut dyn Iterator<Item = &Segment>| -> Vec<Element> {
             segments
                 .map(|segment| Element { key: number_of(*segment), number: None, is_end: false })
                 .collect()
         };
-        let taken = elements(&mut self.owned.difference(&owned));
-        let put = elements(&mut owned.difference(&self.owned));
+        let removed = elements(&mut self.owned.difference(&owned));
+        let added = elements(&mut owned.difference(&self.owned));
         self.table.commit(&[
-            Change::Take { set: OWNED, elements: taken },
-            Change::Put { set: OWNED, elements: put },
+            Change::Take { set: OWNED, elements: removed },
+            Change::Put { set: OWNED, elements: added },
         ])?;
         self.owned = owned;
         Ok(())
     }
 
-    /// Where packets to these networks go while no SA leads there.
+    /// Sets the segments that receive packets to these networks while no SA covers them.
     pub fn set_traps(
         &mut self,
         of_segments: impl Iterator<Item = (Segment, Vec<Selector>)>,
     ) -> io::Result<()> {
-        self.set_reach(of_segments.map(|(segment, remote)| (trap_of(segment), remote)))
+        self.set_remote_selectors(of_segments.map(|(segment, remote)| (trap_spi(segment), remote)))
     }
 
-    /// What lies behind these IKE SAs now; nothing where they are gone.
-    pub fn set_reach(&mut self, sas: impl Iterator<Item = (Spi, Vec<Selector>)>) -> io::Result<()> {
+    /// Replaces the remote selectors of these IKE SAs. An empty list removes the SA.
+    pub fn set_remote_selectors(
+        &mut self,
+        sas: impl Iterator<Item = (Spi, Vec<Selector>)>,
+    ) -> io::Result<()> {
         let mut before: BTreeMap<IpAddr, Option<Segment>> = BTreeMap::new();
         let mut sites_changed = false;
         for (spi, remote) in sas {
-            let gone = self.known.remove(&spi).unwrap_or_default();
+            let gone = self.selectors.remove(&spi).unwrap_or_default();
             for selector in gone.iter().chain(&remote) {
                 if is_host(selector) {
                     before
@@ -145,27 +149,27 @@ impl Filter {
                 }
             }
             for selector in &gone {
-                self.forget(selector, spi);
+                self.remove_selector(selector, spi);
             }
             for selector in &remote {
-                self.note(selector, spi);
+                self.add_selector(selector, spi);
             }
             if !remote.is_empty() {
-                self.known.insert(spi, remote);
+                self.selectors.insert(spi, remote);
             }
         }
         let mut changes = Vec::new();
         for (index, family) in FAMILIES.iter().enumerate() {
-            let (mut taken, mut put) = (Vec::new(), Vec::new());
+            let (mut removed, mut added) = (Vec::new(), Vec::new());
             for (&ip, &was) in before.iter().filter(|(ip, _)| ip.is_ipv6() == (index == 1)) {
                 let now = segment_of(self.hosts.get(&ip));
                 if was != now {
-                    taken.extend(was.map(|_| Element { key: octets(ip), number: None, is_end: false }));
-                    put.extend(now.map(|segment| to_segment(octets(ip), segment)));
+                    removed.extend(was.map(|_| Element { key: octets(ip), number: None, is_end: false }));
+                    added.extend(now.map(|segment| to_segment(octets(ip), segment)));
                 }
             }
-            changes.push(Change::Take { set: family.hosts, elements: taken });
-            changes.push(Change::Put { set: family.hosts, elements: put });
+            changes.push(Change::Take { set: family.hosts, elements: removed });
+            changes.push(Change::Put { set: family.hosts, elements: added });
             if sites_changed {
                 let of_family = self.sites.iter().filter(|((start, _), _)| start.is_ipv6() == (index == 1));
                 changes.push(Change::Clear { set: family.sites });
@@ -175,19 +179,19 @@ impl Filter {
         self.table.commit(&changes)
     }
 
-    fn note(&mut self, selector: &Selector, spi: Spi) {
+    fn add_selector(&mut self, selector: &Selector, spi: Spi) {
         let sas = match is_host(selector) {
             true => self.hosts.entry(selector.start).or_default(),
             false => self.sites.entry((selector.start, selector.end)).or_default(),
         };
         if !sas.contains(&spi) {
-            // Any SA is newer than a trap.
-            let place = if spi == trap_of(spi.segment()) { 0 } else { sas.len() };
+            // An SA takes precedence over a trap.
+            let place = if spi == trap_spi(spi.segment()) { 0 } else { sas.len() };
             sas.insert(place, spi);
         }
     }
 
-    fn forget(&mut self, selector: &Selector, spi: Spi) {
+    fn remove_selector(&mut self, selector: &Selector, spi: Spi) {
         if is_host(selector) {
             if let Some(sas) = self.hosts.get_mut(&selector.start) {
                 sas.retain(|other| *other != spi);
@@ -206,7 +210,7 @@ impl Filter {
 
 impl Family {
     fn rules(&self, device: &str) -> Vec<Change> {
-        let shown = || {
+        let multicast_match = || {
             let [load, compare] = Expression::device(libc::NFT_META_IIFNAME, device);
             vec![
                 load,
@@ -220,7 +224,7 @@ impl Family {
         let destination = || Expression::Network { at: self.destination_at, len: self.len };
         let rule = |more: Vec<Expression>| Change::Rule {
             chain: CHAIN,
-            expressions: shown().into_iter().chain(more).collect(),
+            expressions: multicast_match().into_iter().chain(more).collect(),
         };
         let (protocol, kind) = self.echo;
         let echo = || {
@@ -234,23 +238,29 @@ impl Family {
             ]
         };
         let segment_0 = vec![Expression::Load(number_of(Segment(0))), Expression::In(OWNED)];
-        let ours = |map| {
-            let meant_for_us = Expression::SetPacketType(PACKET_HOST);
-            vec![destination(), Expression::Map(map), Expression::In(OWNED), meant_for_us, Expression::Accept]
+        let accept_owned = |map| {
+            let set_host_type = Expression::SetPacketType(PACKET_HOST);
+            vec![
+                destination(),
+                Expression::Map(map),
+                Expression::In(OWNED),
+                set_host_type,
+                Expression::Accept,
+            ]
         };
         vec![
             rule([echo(), segment_0, vec![Expression::Accept]].concat()),
             rule([echo(), vec![Expression::Drop]].concat()),
-            rule(ours(self.hosts)),
-            // Somebody else's address inside of a network of ours.
+            rule(accept_owned(self.hosts)),
+            // A host entry of another node's segment overrides a network of an owned segment.
             rule(vec![destination(), Expression::In(self.hosts), Expression::Drop]),
-            rule(ours(self.sites)),
+            rule(accept_owned(self.sites)),
         ]
     }
 }
 
-/// Stands for the traps of a segment among the SPIs of its SAs, which have more than their segment in them.
-fn trap_of(segment: Segment) -> Spi {
+/// Returns the placeholder SPI for a segment's traps. Real SPIs also have bits set below the segment.
+fn trap_spi(segment: Segment) -> Spi {
     Spi(u64::from(segment.0) << 56)
 }
 
@@ -279,7 +289,8 @@ fn octets(ip: IpAddr) -> Vec<u8> {
 
 type Site<'a> = (&'a (IpAddr, IpAddr), &'a Vec<Spi>);
 
-/// Networks of one family as intervals that do not overlap, as the kernel wants them: of two the narrower counts.
+/// Converts networks of one family to the disjoint intervals that the kernel requires. Where two overlap, the narrower
+/// wins.
 fn intervals<'a>(sites: impl Iterator<Item = Site<'a>>) -> Vec<Element> {
     let mut v6 = false;
     let sites: Vec<(u128, u128, Segment)> = sites
@@ -290,7 +301,7 @@ fn intervals<'a>(sites: impl Iterator<Item = Site<'a>>) -> Vec<Element> {
         .collect();
     let last = if v6 { u128::MAX } else { u128::from(u32::MAX) };
     let key = |at: u128| if v6 { at.to_be_bytes().to_vec() } else { (at as u32).to_be_bytes().to_vec() };
-    // Where something begins or is over.
+    // For each boundary address, the networks that start there and those that end just before it.
     let mut bounds: BTreeMap<u128, (Vec<usize>, Vec<usize>)> = BTreeMap::new();
     for (index, &(start, end, _)) in sites.iter().enumerate() {
         bounds.entry(start).or_default().0.push(index);
@@ -335,14 +346,14 @@ mod tests {
         ranges.iter().enumerate().map(|(at, &(start, end))| ((ip(start), ip(end)), vec![spi(at)])).collect()
     }
 
-    /// What the kernel makes of the elements.
-    fn looked_up(elements: &[Element], address: u32) -> Option<u32> {
+    /// Models the kernel's lookup in the elements.
+    fn lookup(elements: &[Element], address: u32) -> Option<u32> {
         let below = elements.iter().take_while(|element| element.key[..] <= address.to_be_bytes()[..]);
         below.last().filter(|element| !element.is_end).and_then(|element| element.number)
     }
 
     #[test]
-    fn networks_inside_of_networks() {
+    fn nested_networks_map_to_innermost_segment() {
         let sites = sites(&[(0, u32::MAX), (10, 20), (15, 17), (21, 30)]);
         let elements = intervals(sites.iter());
         for (address, segment) in [
@@ -358,7 +369,7 @@ mod tests {
             (31, 1),
             (u32::MAX, 1),
         ] {
-            assert_eq!(looked_up(&elements, address), Some(segment), "{address}");
+            assert_eq!(lookup(&elements, address), Some(segment), "{address}");
         }
         assert!(intervals(std::iter::empty()).is_empty());
     }
@@ -377,7 +388,7 @@ mod tests {
                 .filter(|(_, (start, end))| (*start..=*end).contains(&address))
                 .min_by_key(|(at, (start, end))| (end - start, *at))
                 .map(|(at, _)| at as u32 + 1);
-            prop_assert_eq!(looked_up(&intervals(sites(&ranges).iter()), address), expected);
+            prop_assert_eq!(lookup(&intervals(sites(&ranges).iter()), address), expected);
         }
     }
 }

@@ -3,35 +3,35 @@
 use ipsec::types::{Epoch, Segment};
 use tokio::sync::{mpsc, oneshot};
 
-/// Lets through what is for these segments, or no longer. Where nothing is filtered there is nothing to do.
+/// Opens or closes the kernel filter for incoming segments. Has no effect in modes without a filter.
 #[derive(Clone, Debug)]
-pub struct Opener(mpsc::Sender<Wish>);
+pub struct FilterHandle(mpsc::Sender<FilterRequest>);
 
-/// What is asked of the filter; `done` when it is in force.
+/// A request to the filter. `done` fires once it is in force.
 #[derive(Debug)]
-pub struct Wish {
-    /// With the epochs that are to end.
+pub struct FilterRequest {
+    /// The segments, with the epochs that the move will end.
     pub segments: Vec<(Segment, Epoch)>,
     pub open: bool,
     pub done: oneshot::Sender<()>,
 }
 
-impl Opener {
-    pub fn new() -> (Opener, mpsc::Receiver<Wish>) {
-        let (wishes, wished) = mpsc::channel(WISHES);
-        (Opener(wishes), wished)
+impl FilterHandle {
+    pub fn new() -> (FilterHandle, mpsc::Receiver<FilterRequest>) {
+        let (sender, requests) = mpsc::channel(REQUEST_QUEUE_LEN);
+        (FilterHandle(sender), requests)
     }
 
-    /// Returns when it is in force. What is opened stays open until the log says whose it is after the given epoch.
+    /// Returns once the change is in force. An opened segment stays open until the log assigns it a later epoch.
     pub async fn set(&self, segments: &[(Segment, Epoch)], open: bool) {
         let (done, is_done) = oneshot::channel();
         let segments = segments.to_vec();
-        if self.0.send(Wish { segments, open, done }).await.is_ok() {
-            // Without an answer the filter is gone, and with it what it kept out.
+        if self.0.send(FilterRequest { segments, open, done }).await.is_ok() {
+            // No response means that the filter is gone, so nothing is blocked.
             let _ = is_done.await;
         }
     }
 }
 
-/// Wishes that wait.
-const WISHES: usize = 16;
+/// Capacity of the request queue.
+const REQUEST_QUEUE_LEN: usize = 16;

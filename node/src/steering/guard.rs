@@ -26,7 +26,7 @@ const TABLE: &str = "pontoon_guard";
 const FORWARD: &str = "forward";
 const OUTPUT: &str = "output";
 
-/// The sets of one address family, and the place of the destination address in its header.
+/// The sets of one address family, and the position of the destination address in its header.
 struct Family {
     protected: &'static str,
     direct_forward: &'static str,
@@ -128,7 +128,7 @@ impl Guard {
         if table.describe(&[]).is_ok() { table.delete() } else { Ok(()) }
     }
 
-    /// The addresses that an earlier process left protected. Fails with `NotFound` if there is no table.
+    /// Returns the addresses that an earlier process left protected. Fails with `NotFound` if there is no table.
     pub(super) fn inherited() -> io::Result<Ranges> {
         Ok(read(&mut Table::persistent(TABLE)?)?.protected)
     }
@@ -213,7 +213,8 @@ impl Family {
         ]
     }
 
-    /// An interval is its first address and the address behind its last one; at the top of the address space it has no end.
+    /// Encodes each range as its first address and the address after its last. A range at the top of the address space
+    /// has no end element.
     fn elements(&self, ranges: &Ranges) -> Vec<Element> {
         let element = |ip: IpAddr, is_end| {
             let key = match ip {

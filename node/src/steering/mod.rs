@@ -1,24 +1,24 @@
-//! How packets reach this node: addresses, routes, and answers to "who has" (DESIGN, section 7).
+//! Steers packets to this node: service addresses, routes, and ARP and ND replies (docs/host.md).
 //!
 //! ```text
-//!              up                     Ways::set                    hold
+//!               up                 RouteManager::set                hold
 //!   addresses as /32 on the TUN   pool, remote -> TUN     answers ARP and ND on the devices,
-//!   TUN up, MTU                   the same as blackhole   tells the link that it is here now
-//!              down, crash            stays behind!                release
+//!   TUN up, MTU                   also as blackhole       announces the addresses on the link
+//!               down, crash         blackhole remains                release
 //!
-//!   announce     one node answers with its own Ethernet address; the others have the address and are silent
-//!   shared-mac   all answer with one group address, so all are shown all; `filter` keeps what is ours
-//!   external     nobody answers: a router knows the nodes by their own addresses
+//!   announce     one node answers with its own MAC address; the others have the IP address but do not answer
+//!   shared-mac   all answer with one multicast MAC and receive every frame; `filter` keeps this node's packets
+//!   external     no node answers: a router uses the nodes' own addresses as next hops
 //! ```
 //!
-//! What opens traffic hangs on the TUN and vanishes with the process. What closes it, the blackhole routes and the
-//! nftables guard, stays (invariant I8): without them inner packets of clients would take the default route in clear.
-//! The next start adopts both; `purge` removes them when the node leaves for good. While the node runs, `Reconciler`
-//! repairs all of it. See docs/host.md.
+//! State that admits traffic is attached to the TUN and disappears with the process. State that blocks it, the
+//! blackhole routes and the nftables guard, persists (invariant I8): otherwise inner packets for clients would take the
+//! default route in cleartext. The next start adopts both; `purge` removes them when the node leaves the cluster. While
+//! the node runs, `Reconciler` repairs all of this state.
 //!
-//! The service address is on the TUN and not on the device, so that a crashed node's kernel does not go on answering
-//! for it. Answering is therefore our job. A sysctl that does not fit is reported with the command that
-//! corrects it.
+//! The service address is on the TUN rather than the Ethernet device, so that the kernel of a crashed node stops
+//! answering for it. pontoon therefore answers ARP and ND itself. An unsuitable sysctl is reported with the command
+//! that corrects it.
 
 mod check;
 mod error;
@@ -49,33 +49,33 @@ use crate::io::netlink::{Link, Netlink, NetlinkError};
 
 pub use error::SteeringError;
 pub use filter::Filter;
-pub use reception::Deaf;
-pub use reconcile::{Reconciler, Report};
-pub use responder::Answers;
-pub use routes::{METRIC_BLACKHOLE, METRIC_OPEN, Ways};
-pub use sysctl::Advice;
+pub use reception::ReceptionFailure;
+pub use reconcile::{ReconcileReport, Reconciler};
+pub use responder::ResponderStats;
+pub use routes::{METRIC_BLACKHOLE, METRIC_OPEN, RouteManager};
+pub use sysctl::SysctlAdvice;
 
-use reception::Reception;
-use responder::Answering;
+use reception::ReceptionMonitor;
+use responder::Responder;
 
-/// What the TUN gets at most: room for the outer headers within 1,500 octets.
+/// Default and maximum TUN MTU: leaves room for the outer headers within 1,500 bytes.
 pub const MTU_DEFAULT: u32 = 1_400;
 
-/// The least that IPv6 wants of a link (RFC 8200, 5); a TUN of ours never gets less.
+/// The minimum link MTU of IPv6 (RFC 8200, 5), and so of the TUN.
 const MTU_MIN: u32 = 1_280;
 
-/// What travels between nodes around an inner packet (CL-39): the headers of IP and UDP, the seal, our own.
+/// Overhead of relaying an inner packet between nodes (CL-39): IP and UDP headers, mesh seal and relay header.
 const RELAY_HEADERS_V4: u32 = 20 + 8 + (mesh::OVERHEAD + relay::frame::INNER_LEN) as u32;
 const RELAY_HEADERS_V6: u32 = RELAY_HEADERS_V4 + 20;
 
-/// What steering needs to know. The TUN exists already.
+/// The steering configuration. The TUN device must already exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub tun: String,
-    /// Of the TUN, in octets, if the link between the nodes has room for it.
+    /// The TUN's MTU in bytes, reduced if the link between the nodes requires it.
     pub mtu: u32,
-    /// Our own address on that link.
-    pub between: Option<IpAddr>,
+    /// This node's address on the link between the nodes.
+    pub cluster_address: Option<IpAddr>,
     pub outside: Side,
     pub inside: Side,
 }
@@ -94,14 +94,14 @@ pub struct Side {
     pub mode: Mode,
 }
 
-/// How neighbours find the service addresses of a side.
+/// The way in which neighbours resolve the service addresses of a side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// One node holds them, and passes on what is served elsewhere.
+    /// One node holds the addresses, and relays packets for segments that other nodes own.
     Announce,
-    /// All nodes answer with one Ethernet address, which is a group.
+    /// All nodes answer with the same multicast MAC address.
     SharedMac,
-    /// Nobody asks: a router has the nodes as next hops.
+    /// No address resolution: a router has the nodes as next hops.
     External,
 }
 
@@ -111,7 +111,7 @@ struct Device {
     link: Link,
     mode: Mode,
     ips: Vec<IpAddr>,
-    /// The node's own addresses in their subnets; in mode `external`, all that it has on the device.
+    /// The node's own addresses in the service subnets; in mode `external`, all of its addresses on the device.
     own: Vec<IpAddr>,
 }
 
@@ -122,49 +122,49 @@ pub struct ServiceAddress {
     pub prefix: u8,
 }
 
-/// Whether to ask the link for another holder before answering.
+/// Selects whether to probe the link for a conflicting host before answering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// When no other member of the cluster can hold the addresses: takes `PROBE_TIME`.
-    Ask,
-    /// At a takeover: the former holder may still answer, and time counts.
+    /// Probe for `PROBE_TIME`. Used when no other cluster member can hold the addresses.
+    Send,
+    /// Used at a takeover, when the former holder may still answer and delay matters.
     Skip,
 }
 
-/// Whether this node still has the right to the addresses, asked at the moment of each frame: what waited in a socket
-/// while the process was stopped must not be answered by a holder that is none any more.
+/// A check that this node may still use the addresses. Called for each frame, so that a process that lost them while
+/// paused does not answer the requests queued in its socket.
 pub type Entitled = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// How long `Probe::Ask` listens for a stranger.
+/// Time for which `Probe::Send` listens for a conflicting host.
 pub const PROBE_TIME: Duration = Duration::from_millis(400);
 
-/// The node's addresses and routes, while it lives.
+/// The service addresses and ARP/ND responders of a running node.
 #[derive(Debug)]
 pub struct Steering {
     /// `Some` until `down` or the drop takes it.
     installed: Option<Installed>,
     config: Config,
-    /// Each once for a mode.
+    /// One entry per device and mode.
     devices: Vec<Device>,
     /// The devices as the reconciler last found them.
     observed: watch::Sender<Vec<Device>>,
     own_announcements: JoinSet<()>,
-    answering: Option<Answering>,
-    sharing: Option<Answering>,
-    receptions: Vec<Reception>,
-    /// Until it is asked for.
+    announce_responder: Option<Responder>,
+    shared_responder: Option<Responder>,
+    receptions: Vec<ReceptionMonitor>,
+    /// `Some` until `take_filter` is called.
     filter: Option<Filter>,
 }
 
 impl Steering {
-    /// Checks the host, takes the TUN up and installs the service addresses on it. Nothing is answered for them
-    /// before `hold`. On an error no address is left. The routes are a matter of their own.
-    pub async fn up(config: Config) -> Result<(Steering, Ways), SteeringError> {
+    /// Checks the host, brings the TUN up and installs the service addresses on it. ARP and ND are not answered before
+    /// `hold`. On error, no address remains installed. Routes are set separately, through the returned `RouteManager`.
+    pub async fn up(config: Config) -> Result<(Steering, RouteManager), SteeringError> {
         let netlink = Netlink::open()?;
         let tun = check::device(&netlink, &config.tun, "inside.tun").await?;
-        let (addresses, mut faults) = (netlink.addresses().await?, Vec::new());
-        let devices = check::devices(&netlink, &config, &addresses, Some(tun.index), &mut faults).await;
-        if let Some(fault) = faults.into_iter().next() {
+        let (addresses, mut errors) = (netlink.addresses().await?, Vec::new());
+        let devices = check::devices(&netlink, &config, &addresses, Some(tun.index), &mut errors).await;
+        if let Some(fault) = errors.into_iter().next() {
             return Err(fault);
         }
         sysctl::check(&config)?;
@@ -174,7 +174,7 @@ impl Steering {
             true => None,
             false => Some(Filter::open(&shared).map_err(SteeringError::filter)?),
         };
-        let ways = Ways::new(Netlink::open()?, config.clone());
+        let routes = RouteManager::new(Netlink::open()?, config.clone());
         let mtu = check::tun_mtu(&netlink, &config, &addresses).await?;
         let installed = Installed { netlink, tun: tun.index, ips: config.service_addresses().collect() };
         if let Err(error) = installed.add_addresses(mtu).await {
@@ -187,15 +187,15 @@ impl Steering {
             observed: watch::Sender::new(devices.clone()),
             devices,
             own_announcements: JoinSet::new(),
-            answering: None,
-            sharing: None,
+            announce_responder: None,
+            shared_responder: None,
             receptions: Vec::new(),
             filter,
         };
-        Ok((steering, ways))
+        Ok((steering, routes))
     }
 
-    /// A reconciler that passes the devices it finds on to `refresh`.
+    /// Creates a reconciler that publishes the devices it finds to `refresh`.
     pub fn reconciler(&self) -> Result<Reconciler, SteeringError> {
         Ok(Reconciler::new(Netlink::open()?, self.config.clone(), self.observed.clone()))
     }
@@ -210,7 +210,7 @@ impl Steering {
     /// a returning carrier, the sockets are opened again and the addresses are announced. After an error `hold` and
     /// `share` must be called again.
     pub async fn refresh(&mut self, entitled: Entitled) -> Result<(), SteeringError> {
-        let bound = self.answering.iter().chain(&self.sharing).all(Answering::is_bound);
+        let bound = self.announce_responder.iter().chain(&self.shared_responder).all(Responder::is_bound);
         if bound && *self.observed.borrow() == self.devices {
             return Ok(());
         }
@@ -222,7 +222,8 @@ impl Steering {
                 self.own_announcements.spawn(responder::announce_own(device.clone()));
             }
         }
-        let (held, shared) = (self.answering.take().is_some(), self.sharing.take().is_some());
+        let (held, shared) =
+            (self.announce_responder.take().is_some(), self.shared_responder.take().is_some());
         self.receptions.clear();
         if held {
             self.hold(Probe::Skip, entitled.clone()).await?;
@@ -233,65 +234,69 @@ impl Steering {
         Ok(())
     }
 
-    /// Settings of the host, as they are now, that work for one node but not for several, with what to do.
-    pub fn advice(&self) -> Vec<Advice> {
+    /// Returns the current host settings that work for one node but not for a cluster, each with its fix.
+    pub fn advice(&self) -> Vec<SysctlAdvice> {
         sysctl::advice(&self.config)
     }
 
-    /// Mode `announce`: answers for the service addresses from now on, and tells the link so: gratuitous ARP,
+    /// Mode `announce`: starts answering for the service addresses, and announces them with gratuitous ARP and
     /// unsolicited neighbour advertisements.
     pub async fn hold(&mut self, probe: Probe, entitled: Entitled) -> Result<(), SteeringError> {
-        if self.answering.is_none() {
-            self.answering = Some(Answering::start(self.of(Mode::Announce), probe, &entitled).await?);
+        if self.announce_responder.is_none() {
+            self.announce_responder =
+                Some(Responder::start(self.devices_in(Mode::Announce), probe, &entitled).await?);
         }
         Ok(())
     }
 
-    /// Mode `shared-mac`: answers for the service addresses from now on, as every node does.
+    /// Mode `shared-mac`: starts answering for the service addresses, as every node does.
     pub async fn share(&mut self, entitled: Entitled) -> Result<(), SteeringError> {
-        if self.sharing.is_none() {
+        if self.shared_responder.is_none() {
             let mut receptions = Vec::new();
-            for device in self.of(Mode::SharedMac) {
-                receptions.extend(Reception::start(device)?);
+            for device in self.devices_in(Mode::SharedMac) {
+                receptions.extend(ReceptionMonitor::start(device)?);
             }
             self.receptions = receptions;
-            self.sharing = Some(Answering::start(self.of(Mode::SharedMac), Probe::Skip, &entitled).await?);
+            self.shared_responder =
+                Some(Responder::start(self.devices_in(Mode::SharedMac), Probe::Skip, &entitled).await?);
         }
         Ok(())
     }
 
-    /// The filter of mode `shared-mac`, for whoever knows what is served here. It goes with its last owner.
+    /// Takes the `shared-mac` filter, for the task that tracks segment ownership. Dropping it removes the kernel's
+    /// table.
     pub fn take_filter(&mut self) -> Option<Filter> {
         self.filter.take()
     }
 
-    fn of(&self, mode: Mode) -> impl Iterator<Item = &Device> {
+    fn devices_in(&self, mode: Mode) -> impl Iterator<Item = &Device> {
         self.devices.iter().filter(move |device| device.mode == mode)
     }
 
-    /// Stops answering. Another node announces itself then; the link is told nothing by us.
+    /// Stops answering, without sending anything. The next holder announces itself.
     pub fn release(&mut self) {
-        self.answering = None;
+        self.announce_responder = None;
     }
 
-    /// `None` while the addresses are not held.
-    pub fn answers(&self) -> Option<Answers> {
-        self.answering.as_ref().map(Answering::answers)
+    /// Returns the responder statistics of mode `announce`, or `None` while the addresses are not held.
+    pub fn announce_stats(&self) -> Option<ResponderStats> {
+        self.announce_responder.as_ref().map(Responder::stats)
     }
 
-    /// Where frames to a shared address do not arrive. Means something only while another node sends them.
-    pub fn deaf(&self) -> Vec<Deaf> {
-        self.receptions.iter().filter_map(Reception::deaf).collect()
+    /// Returns the devices on which frames to a shared MAC do not arrive. Meaningful only while another node sends
+    /// probes.
+    pub fn reception_failures(&self) -> Vec<ReceptionFailure> {
+        self.receptions.iter().filter_map(ReceptionMonitor::failure).collect()
     }
 
-    /// The same of `share`.
-    pub fn shared(&self) -> Option<Answers> {
-        self.sharing.as_ref().map(Answering::answers)
+    /// Returns the responder statistics of mode `shared-mac`, or `None` before `share`.
+    pub fn shared_stats(&self) -> Option<ResponderStats> {
+        self.shared_responder.as_ref().map(Responder::stats)
     }
 
     /// Stops answering and removes the addresses.
     pub async fn down(mut self) {
-        (self.answering, self.sharing) = (None, None);
+        (self.announce_responder, self.shared_responder) = (None, None);
         self.receptions.clear();
         if let Some(installed) = self.installed.take() {
             installed.remove().await;
@@ -300,7 +305,7 @@ impl Steering {
 }
 
 impl Drop for Steering {
-    /// Without `down`: in a runtime the same is done soon, and the end of the TUN does it in any case.
+    /// If `down` was not called, removes the addresses in a task. Closing the TUN removes them in any case.
     fn drop(&mut self) {
         if let (Some(installed), Ok(runtime)) = (self.installed.take(), runtime::Handle::try_current()) {
             runtime.spawn(async move { installed.remove().await });
@@ -308,7 +313,7 @@ impl Drop for Steering {
     }
 }
 
-/// What the kernel was given, and how to take it back.
+/// The addresses installed in the kernel, with the netlink socket that removes them.
 #[derive(Debug)]
 struct Installed {
     netlink: Netlink,
@@ -325,17 +330,17 @@ impl Installed {
         Ok(())
     }
 
-    /// Goes on after an error.
+    /// Removes the addresses, continuing after errors.
     async fn remove(&self) {
         for ip in &self.ips {
-            told(self.netlink.remove_host_address(self.tun, *ip).await);
+            log_cleanup_error(self.netlink.remove_host_address(self.tun, *ip).await);
         }
     }
 }
 
-/// On the way out nobody can be given an error, but nothing is hidden.
-fn told(result: Result<(), NetlinkError>) {
+/// Logs an error during clean-up, when no caller can handle it.
+fn log_cleanup_error(result: Result<(), NetlinkError>) {
     if let Err(error) = result {
-        tracing::warn!(%error, "steering is not cleaned up completely");
+        tracing::warn!(%error, "steering clean-up is incomplete");
     }
 }

@@ -7,18 +7,18 @@ use ipsec::policy::Network;
 
 use crate::config::networks::{cover, masked};
 
-/// All prefixes that contain `ip`, from the host prefix to the default route.
+/// Returns all prefixes that contain `ip`, from the host prefix to the default route.
 pub(super) fn supernets(ip: IpAddr) -> impl Iterator<Item = Network> {
     let width: u8 = if ip.is_ipv4() { 32 } else { 128 };
     (0..=width).rev().map(move |prefix| masked(ip, prefix))
 }
 
-/// The next higher address of the same family.
+/// Returns the next higher address of the same family.
 pub(super) fn successor(ip: IpAddr) -> Option<IpAddr> {
     offset(ip, 1)
 }
 
-/// The next lower address of the same family.
+/// Returns the next lower address of the same family.
 pub(super) fn predecessor(ip: IpAddr) -> Option<IpAddr> {
     offset(ip, -1)
 }
@@ -63,12 +63,12 @@ impl Ranges {
         self.0.range(..=ip).next_back().is_some_and(|(_, end)| *end >= ip)
     }
 
-    /// The fewest prefixes that cover exactly these addresses.
+    /// Returns the fewest prefixes that cover exactly these addresses.
     pub(super) fn networks(&self) -> impl Iterator<Item = Network> {
         self.iter().filter_map(|(first, last)| cover(first, last)).flatten()
     }
 
-    /// First and last address of each range, in ascending order.
+    /// Returns the first and last address of each range, in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         self.0.iter().map(|(first, last)| (*first, *last))
     }

@@ -13,12 +13,12 @@ use std::io;
 use tokio::sync::watch;
 
 use super::sysctl::{self, Sysctl};
-use super::{Config, Device, MTU_MIN, SteeringError, Ways, check};
+use super::{Config, Device, MTU_MIN, RouteManager, SteeringError, check};
 use crate::io::netlink::{Address, Netlink, Route};
 
-/// What a pass could not repair.
+/// The problems that a pass could not repair.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct ReconcileReport {
     /// Why the TUN device is unusable.
     pub tun: Option<SteeringError>,
     /// Other reasons why the node cannot forward.
@@ -29,13 +29,13 @@ pub struct Report {
     pub conflicts: Vec<Route>,
 }
 
-impl Report {
+impl ReconcileReport {
     pub fn errors(&self) -> impl Iterator<Item = &SteeringError> {
         self.tun.iter().chain(&self.faults)
     }
 }
 
-/// Remembers just enough of the previous pass to recognize a new device.
+/// The host reconciler. Keeps just enough state from the previous pass to recognize a new device.
 #[derive(Debug)]
 pub struct Reconciler {
     netlink: Netlink,
@@ -53,8 +53,8 @@ impl Reconciler {
     }
 
     /// Runs one pass. A step that fails does not stop the others.
-    pub async fn reconcile(&mut self, ways: &mut Ways) -> Report {
-        let mut report = Report::default();
+    pub async fn reconcile(&mut self, ways: &mut RouteManager) -> ReconcileReport {
+        let mut report = ReconcileReport::default();
         let required = sysctl::required(&self.config, ways.networks().iter().map(|network| network.address));
         for device in
             [&self.config.tun, &self.config.outside.device, &self.config.inside.device].map(String::clone)
@@ -74,7 +74,7 @@ impl Reconciler {
             }
             Err(error) => report.faults.push(error.into()),
         }
-        report.faults.extend(required.iter().filter_map(Sysctl::fault));
+        report.faults.extend(required.iter().filter_map(Sysctl::error));
         report
     }
 
@@ -102,20 +102,20 @@ impl Reconciler {
     }
 
     /// Repairs the TUN, checks both sides, and publishes their devices to `Steering`.
-    async fn devices(&mut self, report: &mut Report) -> Result<(), SteeringError> {
+    async fn devices(&mut self, report: &mut ReconcileReport) -> Result<(), SteeringError> {
         let addresses = self.netlink.addresses().await?;
         let tun = self.repair_tun(&addresses).await.map_err(|error| report.tun = Some(error)).ok();
         let devices = check::devices(&self.netlink, &self.config, &addresses, tun, &mut report.faults).await;
-        let unplugged: BTreeSet<&String> =
+        let no_carrier: BTreeSet<&String> =
             devices.iter().filter(|device| !device.link.carrier).map(|device| &device.link.name).collect();
         report
             .faults
-            .extend(unplugged.into_iter().map(|name| SteeringError::NoCarrier { device: name.clone() }));
+            .extend(no_carrier.into_iter().map(|name| SteeringError::NoCarrier { device: name.clone() }));
         self.observed.send_replace(devices);
         Ok(())
     }
 
-    /// Takes the TUN up with its MTU and the service addresses, and returns its index.
+    /// Brings the TUN up with its MTU and the service addresses, and returns its index.
     async fn repair_tun(&mut self, addresses: &[Address]) -> Result<u32, SteeringError> {
         let tun = check::device(&self.netlink, &self.config.tun, "inside.tun").await?;
         let limit = check::tun_mtu(&self.netlink, &self.config, addresses).await?;

@@ -1,5 +1,5 @@
-//! What a node requires of its host: capabilities, sysctls and the kernel version. `pontoon doctor` prints these checks,
-//! and the daemon runs the same ones.
+//! Checks a node's host requirements: capabilities, sysctls and the kernel version. `pontoon doctor` prints these
+//! checks, and the daemon runs the same ones.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -44,8 +44,13 @@ pub fn capabilities() -> Vec<Requirement> {
 /// Checks the sysctls for `config`, or without one for a device that is created with the defaults.
 pub fn sysctls(config: Option<&Config>) -> Vec<Requirement> {
     let side = || Side { device: "default".into(), addresses: Vec::new(), mode: Mode::Announce };
-    let any =
-        Config { tun: "default".into(), mtu: MTU_DEFAULT, between: None, outside: side(), inside: side() };
+    let any = Config {
+        tun: "default".into(),
+        mtu: MTU_DEFAULT,
+        cluster_address: None,
+        outside: side(),
+        inside: side(),
+    };
     check_sysctls(config.unwrap_or(&any), &sysctl::read)
 }
 
@@ -102,7 +107,7 @@ fn check_sysctls(config: &Config, read: Read<'_>) -> Vec<Requirement> {
 
 fn check_kernel(release: Option<&str>, shared_mac: bool) -> Requirement {
     let Some(release) = release.map(str::trim) else {
-        return unmet("cannot read the release of the kernel", "mount /proc", false);
+        return unmet("cannot read the kernel release", "mount /proc", false);
     };
     let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
@@ -113,7 +118,7 @@ fn check_kernel(release: Option<&str>, shared_mac: bool) -> Requirement {
         unmet(text, "Linux 5.12 or later", shared_mac)
     } else if version < LINUX_TUN_USO {
         unmet(
-            format!("Linux {release}: no segmentation of UDP on TUN, so more CPU for UDP"),
+            format!("Linux {release}: no UDP segmentation offload on TUN, so UDP costs more CPU"),
             "Linux 6.2 or later",
             false,
         )
@@ -165,7 +170,7 @@ mod tests {
             Config {
                 tun: "pontoon0".into(),
                 mtu: MTU_DEFAULT,
-                between: None,
+                cluster_address: None,
                 outside: side(),
                 inside: side(),
             }

@@ -1,13 +1,13 @@
-//! Holds the service addresses on their links: one task per device and family that answers, announces, and notices
-//! a stranger who claims the same address.
+//! The ARP and ND responder. One task per device and address family answers for the service addresses, announces them,
+//! and detects conflicts with other hosts.
 //!
 //! ```text
 //!   probe (200 ms apart, once or not at all) -> announce at 0, 50, 250 ms, 1 s, 3 s -> answer until dropped
 //!                                                        └ before `start` returns
 //! ```
 //!
-//! A stranger's claim is counted and logged, and our own repeated at most every ten seconds (RFC 5227, 2.4 c): the
-//! address is ours by configuration, and two who shout at each other help nobody.
+//! Each conflict is counted. It is logged and the address is defended at most every ten seconds (RFC 5227, 2.4 c): the
+//! address is configured, so it is never given up, and the limit prevents an announcement storm.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -19,7 +19,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::neighbour::{self, Mac, Speaker};
+use super::neighbour::{self, Mac, SenderMacs};
 use super::{Device, Entitled, Mode, PROBE_TIME, Probe, SteeringError};
 use crate::io::packet::{FRAME_LEN_MAX, Frames, PacketSocket};
 
@@ -27,86 +27,93 @@ const PROBES: u32 = 2;
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const _: () = assert!(PROBE_INTERVAL.as_millis() * PROBES as u128 <= PROBE_TIME.as_millis());
 
-/// After the first announcement. More than one, since a link that has just come up swallows the first.
-const ANNOUNCE_AGAIN_AT: [Duration; 4] =
+/// Delays of the repeats after the first announcement, which a link that has just come up may lose.
+const ANNOUNCE_REPEATS: [Duration; 4] =
     [Duration::from_millis(50), Duration::from_millis(250), Duration::from_secs(1), Duration::from_secs(3)];
 
-/// How long the first announcement on a device may take.
-const ANNOUNCE_WITHIN: Duration = Duration::from_millis(50);
+/// Timeout of the first announcement on a device.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(50);
 
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long to let a device be that refuses to receive: it is down, or gone.
+/// Delay after a receive error, which means that the device is down or deleted.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the answering tasks did since `hold`.
+/// Counters of the responder tasks since `hold`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Answers {
+pub struct ResponderStats {
     pub answered: u64,
     pub announced: u64,
-    /// Frames in which a stranger claimed an address of ours.
+    /// Frames in which another host claimed a service address.
     pub conflicts: u64,
 }
 
-/// Answers until it is dropped.
+/// The responder tasks of one mode, stopped on drop.
 #[derive(Debug)]
-pub(super) struct Answering {
+pub(super) struct Responder {
     tasks: Vec<JoinHandle<()>>,
     sockets: Vec<Arc<PacketSocket>>,
-    counts: Arc<Counts>,
+    counts: Arc<ResponderCounters>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ResponderCounters {
     answered: AtomicU64,
     announced: AtomicU64,
     conflicts: AtomicU64,
 }
 
-impl Answering {
-    /// For the addresses of all devices of one mode. Their neighbours have been told when it
-    /// returns, as far as the devices take it.
+impl Responder {
+    /// Starts answering for the addresses of `devices`, which share one mode. Sends the first announcement before
+    /// returning, on every device that accepts it.
     pub(super) async fn start<'a>(
         devices: impl Iterator<Item = &'a Device>,
         probe: Probe,
         entitled: &Entitled,
-    ) -> Result<Answering, SteeringError> {
-        let counts = Arc::new(Counts::default());
-        let mut voices = Vec::new();
+    ) -> Result<Responder, SteeringError> {
+        let counts = Arc::new(ResponderCounters::default());
+        let mut responders = Vec::new();
         for device in devices {
             for frames in [Frames::Arp, Frames::Neighbour] {
                 let of_family = |ip: &IpAddr| ip.is_ipv4() == (frames == Frames::Arp);
                 let ips: Vec<IpAddr> = device.ips.iter().copied().filter(of_family).collect();
-                // A device without a MAC and with service addresses was refused before.
+                // A device with service addresses but no MAC address was rejected earlier.
                 if let (false, Some(mac)) = (ips.is_empty(), device.link.mac) {
-                    voices.push(Voice::open(device, mac, ips, frames, counts.clone(), entitled.clone())?);
+                    responders.push(DeviceResponder::open(
+                        device,
+                        mac,
+                        ips,
+                        frames,
+                        counts.clone(),
+                        entitled.clone(),
+                    )?);
                 }
             }
         }
-        if probe == Probe::Ask {
+        if probe == Probe::Send {
             let until = Instant::now() + PROBE_TIME;
-            let asked = voices.iter().map(|voice| voice.probe(until));
-            for result in futures_util::future::join_all(asked).await {
+            let probes = responders.iter().map(|responder| responder.probe(until));
+            for result in futures_util::future::join_all(probes).await {
                 result?;
             }
         }
-        // Only now: nothing is claimed as long as one of the probes may fail.
-        for voice in &voices {
-            // A device that takes nothing is told of later, as the schedule says.
-            let _ = tokio::time::timeout(ANNOUNCE_WITHIN, voice.announce_all()).await;
+        // Announce only after all probes have succeeded.
+        for responder in &responders {
+            // If the device does not accept the frame, the scheduled repeats cover it.
+            let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, responder.announce_all()).await;
         }
-        let sockets = voices.iter().map(|voice| voice.socket.clone()).collect();
-        let tasks = voices.into_iter().map(|voice| tokio::spawn(voice.run())).collect();
-        Ok(Answering { tasks, sockets, counts })
+        let sockets = responders.iter().map(|responder| responder.socket.clone()).collect();
+        let tasks = responders.into_iter().map(|responder| tokio::spawn(responder.run())).collect();
+        Ok(Responder { tasks, sockets, counts })
     }
 
-    /// False once one of the devices has been deleted.
+    /// Returns false once one of the devices has been deleted.
     pub(super) fn is_bound(&self) -> bool {
         self.sockets.iter().all(|socket| socket.is_bound())
     }
 
-    pub(super) fn answers(&self) -> Answers {
-        Answers {
+    pub(super) fn stats(&self) -> ResponderStats {
+        ResponderStats {
             answered: self.counts.answered.load(Ordering::Relaxed),
             announced: self.counts.announced.load(Ordering::Relaxed),
             conflicts: self.counts.conflicts.load(Ordering::Relaxed),
@@ -114,7 +121,7 @@ impl Answering {
     }
 }
 
-impl Drop for Answering {
+impl Drop for Responder {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
@@ -127,10 +134,10 @@ pub(super) async fn announce_own(device: Device) {
     let start = Instant::now();
     let announce = async {
         let socket = PacketSocket::open(device.link.index, Frames::Arp)?;
-        for after in [Duration::ZERO].into_iter().chain(ANNOUNCE_AGAIN_AT) {
+        for after in [Duration::ZERO].into_iter().chain(ANNOUNCE_REPEATS) {
             sleep_until(start + after).await;
             for ip in &device.own {
-                socket.send(&neighbour::announcement(Speaker { own: mac, told: mac }, *ip)).await?;
+                socket.send(&neighbour::announcement(SenderMacs { own: mac, advertised: mac }, *ip)).await?;
             }
         }
         io::Result::Ok(())
@@ -148,28 +155,28 @@ fn join_solicited_node(link: u32, ip: Ipv6Addr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// One family of addresses on one device.
-struct Voice {
+/// The responder for one address family on one device.
+struct DeviceResponder {
     socket: Arc<PacketSocket>,
     _memberships: Vec<Socket>,
     device: String,
     mode: Mode,
     mac: Mac,
     ips: Vec<IpAddr>,
-    counts: Arc<Counts>,
+    counts: Arc<ResponderCounters>,
     entitled: Entitled,
     defended: Option<Instant>,
 }
 
-impl Voice {
+impl DeviceResponder {
     fn open(
         device: &Device,
         mac: Mac,
         ips: Vec<IpAddr>,
         frames: Frames,
-        counts: Arc<Counts>,
+        counts: Arc<ResponderCounters>,
         entitled: Entitled,
-    ) -> Result<Voice, SteeringError> {
+    ) -> Result<DeviceResponder, SteeringError> {
         let failed = |source| {
             SteeringError::packet(format!("answer for the service address on {}", device.link.name), source)
         };
@@ -181,13 +188,13 @@ impl Voice {
             }
         }
         if device.mode == Mode::SharedMac {
-            // The device lets frames to the shared address in as long as this socket lives.
+            // The device accepts frames to the shared MAC address while this socket is open.
             for ip in &ips {
                 socket.join(neighbour::shared_mac(*ip)).map_err(failed)?;
             }
         }
         let (device, mode) = (device.link.name.clone(), device.mode);
-        Ok(Voice {
+        Ok(DeviceResponder {
             socket,
             _memberships: memberships,
             device,
@@ -200,10 +207,11 @@ impl Voice {
         })
     }
 
-    /// An error when somebody else has one of the addresses, or is about to take it.
+    /// Fails if another host has one of the addresses or is probing for it.
     async fn probe(&self, until: Instant) -> Result<(), SteeringError> {
-        let failed =
-            |source| SteeringError::packet(format!("ask on {} for the service address", self.device), source);
+        let failed = |source| {
+            SteeringError::packet(format!("probe for the service address on {}", self.device), source)
+        };
         for turn in 0..PROBES {
             for ip in &self.ips {
                 self.socket.send(&neighbour::probe(self.mac, *ip)).await.map_err(failed)?;
@@ -211,11 +219,13 @@ impl Voice {
             let turn_ends = if turn + 1 == PROBES { until } else { Instant::now() + PROBE_INTERVAL };
             let mut frame = [0; FRAME_LEN_MAX];
             while let Ok(received) = timeout_at(turn_ends, self.socket.receive(&mut frame)).await {
-                let heard = neighbour::hear(&frame[..received.map_err(failed)?]);
-                let prober =
-                    heard.asks.filter(|asks| asks.by.is_none()).map(|asks| (asks.about, asks.by_mac));
+                let parsed = neighbour::parse_frame(&frame[..received.map_err(failed)?]);
+                let prober = parsed
+                    .request
+                    .filter(|request| request.sender.is_none())
+                    .map(|request| (request.target, request.sender_mac));
                 if let Some((ip, by)) =
-                    [heard.claims, prober].into_iter().flatten().find(|it| self.is_rival(*it))
+                    [parsed.claim, prober].into_iter().flatten().find(|it| self.is_conflict(*it))
                 {
                     return Err(SteeringError::AddressTaken { ip, device: self.device.clone(), by });
                 }
@@ -226,15 +236,15 @@ impl Voice {
 
     async fn run(mut self) {
         let start = Instant::now();
-        let mut announcements = ANNOUNCE_AGAIN_AT.into_iter().peekable();
+        let mut announcements = ANNOUNCE_REPEATS.into_iter().peekable();
         let mut frame = [0; FRAME_LEN_MAX];
         loop {
             let announce_at = announcements.peek().map(|after| start + *after);
             tokio::select! {
                 received = self.socket.receive(&mut frame) => match received {
-                    Ok(len) => self.heard(&frame[..len]).await,
+                    Ok(len) => self.handle_frame(&frame[..len]).await,
                     Err(error) => {
-                        tracing::debug!(device = self.device, %error, "cannot hear questions");
+                        tracing::debug!(device = self.device, %error, "cannot receive ARP or ND requests");
                         sleep(RETRY_INTERVAL).await;
                     }
                 },
@@ -246,35 +256,35 @@ impl Voice {
         }
     }
 
-    async fn heard(&mut self, frame: &[u8]) {
-        let heard = neighbour::hear(frame);
-        if let Some(claim) = heard.claims.filter(|claim| self.is_rival(*claim)) {
-            self.conflict(claim).await;
+    async fn handle_frame(&mut self, frame: &[u8]) {
+        let parsed = neighbour::parse_frame(frame);
+        if let Some(claim) = parsed.claim.filter(|claim| self.is_conflict(*claim)) {
+            self.defend(claim).await;
         }
-        if let Some(question) = heard.asks.filter(|asks| self.ips.contains(&asks.about))
-            && question.by_mac != self.mac
+        if let Some(question) = parsed.request.filter(|request| self.ips.contains(&request.target))
+            && question.sender_mac != self.mac
             && (self.entitled)()
-            && let Some(answer) = neighbour::answer(self.speaker(question.about), question)
+            && let Some(answer) = neighbour::build_reply(self.sender_macs(question.target), question)
         {
             let result = self.socket.send(&answer).await;
             self.count(result, |counts| &counts.answered);
         }
     }
 
-    fn speaker(&self, ip: IpAddr) -> Speaker {
-        let told = match self.mode {
+    fn sender_macs(&self, ip: IpAddr) -> SenderMacs {
+        let advertised = match self.mode {
             Mode::SharedMac => neighbour::shared_mac(ip),
             Mode::Announce | Mode::External => self.mac,
         };
-        Speaker { own: self.mac, told }
+        SenderMacs { own: self.mac, advertised }
     }
 
-    async fn conflict(&mut self, (ip, by): (IpAddr, Mac)) {
+    async fn defend(&mut self, (ip, by): (IpAddr, Mac)) {
         self.counts.conflicts.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         if self.defended.is_none_or(|last| now >= last + DEFEND_INTERVAL) {
             self.defended = Some(now);
-            tracing::warn!(%ip, device = self.device, ?by, "somebody else claims the service address");
+            tracing::warn!(%ip, device = self.device, ?by, "another host claims the service address");
             self.announce(ip).await;
         }
     }
@@ -289,20 +299,20 @@ impl Voice {
         if !(self.entitled)() {
             return;
         }
-        let result = self.socket.send(&neighbour::announcement(self.speaker(ip), ip)).await;
+        let result = self.socket.send(&neighbour::announcement(self.sender_macs(ip), ip)).await;
         self.count(result, |counts| &counts.announced);
     }
 
-    fn is_rival(&self, (ip, mac): (IpAddr, Mac)) -> bool {
+    fn is_conflict(&self, (ip, mac): (IpAddr, Mac)) -> bool {
         mac != self.mac && self.ips.contains(&ip)
     }
 
-    fn count(&self, sent: io::Result<()>, which: fn(&Counts) -> &AtomicU64) {
+    fn count(&self, sent: io::Result<()>, which: fn(&ResponderCounters) -> &AtomicU64) {
         match sent {
             Ok(()) => {
                 which(&self.counts).fetch_add(1, Ordering::Relaxed);
             }
-            Err(error) => tracing::debug!(device = self.device, %error, "cannot answer or announce"),
+            Err(error) => tracing::debug!(device = self.device, %error, "cannot send ARP or ND frame"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Routes for the networks behind tunnels: into the TUN while the node runs, and nowhere otherwise.
+//! Routes for the networks behind tunnels: into the TUN while the node runs, and to a blackhole otherwise.
 //!
 //! ```text
 //!   10.99.0.0/16  dev TUN    metric 50          vanishes with the process
@@ -12,11 +12,10 @@ use ipsec::policy::Network;
 
 use super::guard::{Guard, Policy};
 use super::ranges::Ranges;
-use super::{Config, SteeringError, check, sysctl, told};
+use super::{Config, SteeringError, check, log_cleanup_error, sysctl};
 use crate::io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
 
-/// Routes to the TUN win over the blackholes behind them, and both give way to what an administrator adds without a
-/// metric.
+/// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
 pub const METRIC_OPEN: u32 = 50;
 pub const METRIC_BLACKHOLE: u32 = 4_000_000;
 
@@ -25,7 +24,7 @@ const LEGACY_PROTOCOL: u8 = 80;
 
 /// The routes and the guard of this node.
 #[derive(Debug)]
-pub struct Ways {
+pub struct RouteManager {
     netlink: Netlink,
     config: Config,
     guard: Guard,
@@ -33,19 +32,19 @@ pub struct Ways {
     source: Source,
 }
 
-/// Where `Ways::networks` comes from.
+/// The origin of `RouteManager::networks`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     Unknown,
-    /// From the blackholes and the guard of an earlier process. These networks are kept closed, but not opened.
+    /// The blackholes and guard of an earlier process. These networks stay blocked, and are not routed into the TUN.
     Inherited,
     Configured,
 }
 
-/// What one comparison with the kernel found and did.
+/// The result of one reconciliation with the kernel.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
-    /// How many routes were missing and have been added.
+    /// Number of missing routes that were added.
     pub(super) added: usize,
     /// Routes that could not be added or removed.
     pub(super) errors: Vec<NetlinkError>,
@@ -55,9 +54,9 @@ pub(super) struct Outcome {
     pub(super) conflicts: Vec<Route>,
 }
 
-impl Ways {
-    pub(super) fn new(netlink: Netlink, config: Config) -> Ways {
-        Ways {
+impl RouteManager {
+    pub(super) fn new(netlink: Netlink, config: Config) -> RouteManager {
+        RouteManager {
             netlink,
             guard: Guard::new(&config.tun),
             config,
@@ -66,11 +65,12 @@ impl Ways {
         }
     }
 
-    /// Routes these networks (pools, and what is behind peers) into the TUN, and nowhere when the TUN is gone. Routes
-    /// of ours to other networks, also those that an earlier process left behind, are removed.
+    /// Routes these networks (pools and peers' networks) into the TUN, with blackholes for when the TUN is gone.
+    /// Removes pontoon's routes to other networks, including those left by an earlier process.
     ///
-    /// Succeeds once no packet to them can leave in clear. Behind the guard, a route that the kernel refuses is not an
-    /// error here: the reconciler retries and reports it. After an error the previous networks stay in effect.
+    /// Succeeds once no packet to them can leave in cleartext. With the guard in place, a route that the kernel rejects
+    /// is not an error here: the reconciler retries and reports it. After an error the previous networks stay in
+    /// effect.
     pub async fn set(&mut self, networks: &[Network]) -> Result<(), SteeringError> {
         check::networks(&self.netlink, networks, &self.config).await?;
         sysctl::check_forwarding(&self.config, networks.iter().map(|network| network.address))?;
@@ -82,22 +82,22 @@ impl Ways {
         Ok(())
     }
 
-    /// The networks of the last successful `set`.
+    /// Returns the networks of the last successful `set`.
     pub fn networks(&self) -> &[Network] {
         if self.source == Source::Configured { &self.networks } else { &[] }
     }
 
     /// Removes the routes into the TUN. The blackholes and the guard stay.
     pub async fn close(self) {
-        let is_open = |entry: &RouteEntry| is_ours(entry) && entry.route.via != Via::Blackhole;
-        told(remove_routes(&self.netlink, is_open).await);
+        let is_open = |entry: &RouteEntry| is_pontoon_route(entry) && entry.route.via != Via::Blackhole;
+        log_cleanup_error(remove_routes(&self.netlink, is_open).await);
     }
 
-    /// Removes every route of ours, the blackholes too, and the guard: this node leaves the cluster for good.
+    /// Removes all of pontoon's routes, including the blackholes, and the guard. Used when the node leaves the cluster.
     pub async fn purge() -> Result<(), SteeringError> {
-        let routes = remove_routes(&Netlink::open()?, is_ours).await;
+        let routes = remove_routes(&Netlink::open()?, is_pontoon_route).await;
         Guard::remove()
-            .map_err(|source| NetlinkError { doing: "remove the nftables guard".into(), source })?;
+            .map_err(|source| NetlinkError { operation: "remove the nftables guard".into(), source })?;
         Ok(routes?)
     }
 
@@ -112,9 +112,9 @@ impl Ways {
         self.install(&self.networks.clone(), self.source == Source::Configured).await
     }
 
-    /// The union of the blackholes and the guard's ranges: either may have been removed while no process ran.
+    /// Returns the union of the blackholes and the guard's ranges: either may have been removed while no process ran.
     async fn inherited(&self) -> Result<Vec<Network>, NetlinkError> {
-        let routes = self.netlink.routes(is_ours).await?;
+        let routes = self.netlink.routes(is_pontoon_route).await?;
         let mut networks: BTreeSet<Network> = routes.iter().map(|entry| entry.route.to).collect();
         let mut guarded = Guard::inherited().unwrap_or_default();
         networks.iter().for_each(|network| guarded.remove(network.first(), network.last()));
@@ -122,16 +122,19 @@ impl Ways {
         Ok(networks.into_iter().collect())
     }
 
-    /// Closes `networks`, and with `open` also routes them into the TUN. Continues after a route that fails.
+    /// Blocks `networks`, and with `open` also routes them into the TUN. Continues after a route that fails.
     async fn install(&mut self, networks: &[Network], open: bool) -> Result<Outcome, NetlinkError> {
         let tun = self.netlink.link(&self.config.tun).await?.filter(|tun| tun.up).map(|tun| tun.index);
         // A device that carries both sides also carries cleartext.
         let outside = self.netlink.link(&self.config.outside.device).await?.map(|link| link.index);
         let outside = outside.filter(|_| self.config.outside.device != self.config.inside.device);
         let covered = Ranges::of(networks.iter().copied());
-        let routes =
-            self.netlink.routes(|entry| is_ours(entry) || covered.contains(entry.route.to.address)).await?;
-        let (ours, foreign): (Vec<RouteEntry>, Vec<RouteEntry>) = routes.into_iter().partition(is_ours);
+        let routes = self
+            .netlink
+            .routes(|entry| is_pontoon_route(entry) || covered.contains(entry.route.to.address))
+            .await?;
+        let (ours, foreign): (Vec<RouteEntry>, Vec<RouteEntry>) =
+            routes.into_iter().partition(is_pontoon_route);
 
         let foreign: Vec<Route> = foreign
             .iter()
@@ -142,7 +145,7 @@ impl Ways {
         let mut outcome =
             Outcome { guard: self.guard.enforce(policy).err(), conflicts, ..Outcome::default() };
 
-        // Close before opening; and take away what opens before what closes.
+        // Add blackholes before TUN routes, and remove TUN routes before blackholes.
         let routes = |via, metric| networks.iter().map(move |&to| Route { to, via, metric });
         let opening = tun.filter(|_| open).into_iter().flat_map(|tun| routes(Via::Link(tun), METRIC_OPEN));
         let wanted: Vec<Route> = routes(Via::Blackhole, METRIC_BLACKHOLE).chain(opening).collect();
@@ -167,8 +170,8 @@ impl Ways {
     }
 }
 
-/// Whether this or an earlier pontoon process added the route.
-fn is_ours(entry: &RouteEntry) -> bool {
+/// Returns whether this or an earlier pontoon process added the route.
+fn is_pontoon_route(entry: &RouteEntry) -> bool {
     match (entry.route.via, entry.route.metric) {
         (Via::Blackhole, METRIC_BLACKHOLE) => [ROUTE_PROTOCOL, LEGACY_PROTOCOL].contains(&entry.protocol),
         (Via::Link(_), METRIC_OPEN) => entry.protocol == ROUTE_PROTOCOL,

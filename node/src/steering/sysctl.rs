@@ -8,19 +8,19 @@ use std::net::IpAddr;
 
 use super::{Config, Mode, SteeringError};
 
-/// A setting that does not fit.
+/// An unsuitable sysctl value, with its consequence and fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Advice {
-    /// As sysctl(8) writes it.
+pub struct SysctlAdvice {
+    /// The key in sysctl(8) notation.
     pub key: String,
     pub found: u32,
-    /// What happens because of it.
+    /// The consequence of the current value.
     pub why: &'static str,
-    /// A command.
+    /// The command that corrects it.
     pub fix: String,
 }
 
-impl fmt::Display for Advice {
+impl fmt::Display for SysctlAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} = {}: {}", self.key, self.found, self.why)
     }
@@ -34,7 +34,7 @@ pub(super) struct Sysctl {
     rule: &'static Rule,
 }
 
-/// What fails while a setting does not fit.
+/// The consequence of an unsuitable setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Impact {
     /// The node cannot carry packets of an address family.
@@ -52,27 +52,27 @@ struct Rule {
     /// The kernel uses the higher of the device's value and that of `all`.
     max_with_all: bool,
     /// The values that work; the first is recommended.
-    fits: &'static [u32],
+    accepted: &'static [u32],
     why: &'static str,
 }
 
 const NOT_FORWARDED: &str = "packets between clients and the protected network are not forwarded";
 
 const FORWARDING4: Rule =
-    Rule { family: "ipv4", name: "forwarding", max_with_all: false, fits: &[1], why: NOT_FORWARDED };
-const FORWARDING6: Rule = Rule { family: "ipv6", fits: &[1, 2], ..FORWARDING4 };
+    Rule { family: "ipv4", name: "forwarding", max_with_all: false, accepted: &[1], why: NOT_FORWARDED };
+const FORWARDING6: Rule = Rule { family: "ipv6", accepted: &[1, 2], ..FORWARDING4 };
 const DISABLE_IPV6: Rule = Rule {
     family: "ipv6",
     name: "disable_ipv6",
     max_with_all: false,
-    fits: &[0],
-    why: "the TUN device takes no IPv6 addresses or routes",
+    accepted: &[0],
+    why: "the TUN device accepts no IPv6 addresses or routes",
 };
 const DROP_UNICAST4: Rule = Rule {
     family: "ipv4",
     name: "drop_unicast_in_l2_multicast",
     max_with_all: true,
-    fits: &[0],
+    accepted: &[0],
     why: "frames to the shared Ethernet address are dropped",
 };
 const DROP_UNICAST6: Rule = Rule { family: "ipv6", ..DROP_UNICAST4 };
@@ -81,26 +81,26 @@ const ARP_IGNORE: Rule = Rule {
     family: "ipv4",
     name: "arp_ignore",
     max_with_all: true,
-    fits: &[1, 2, 8],
-    why: "with several nodes, those that do not hold the service address answer for it too",
+    accepted: &[1, 2, 8],
+    why: "in a cluster, nodes that do not hold the service address also answer ARP for it",
 };
 const ARP_ANNOUNCE: Rule = Rule {
     name: "arp_announce",
-    fits: &[2],
-    why: "with several nodes, those that do not hold the service address claim it when they ask for a neighbour",
+    accepted: &[2],
+    why: "in a cluster, nodes that do not hold the service address claim it in their ARP requests",
     ..ARP_IGNORE
 };
 const RP_FILTER: Rule = Rule {
     name: "rp_filter",
-    fits: &[2, 0],
-    why: "with several nodes, relayed packets that come another way than they would go are dropped",
+    accepted: &[2, 0],
+    why: "in a cluster, relayed packets on an asymmetric path are dropped",
     ..ARP_IGNORE
 };
 
 /// Reads a setting by its key; `None` if the kernel has no such setting.
 pub(super) type Read<'a> = &'a dyn Fn(&str) -> Option<u32>;
 
-/// The settings that `config` needs in order to forward packets of the families of `inner` and of its inside addresses.
+/// Returns the settings that `config` needs to forward the address families of `inner` and of its inside addresses.
 pub(super) fn required(config: &Config, inner: impl IntoIterator<Item = IpAddr>) -> Vec<Sysctl> {
     let inner: Vec<IpAddr> = config.inside.addresses.iter().map(|address| address.ip).chain(inner).collect();
     let mut list = Vec::new();
@@ -133,49 +133,49 @@ pub(super) fn required(config: &Config, inner: impl IntoIterator<Item = IpAddr>)
     list
 }
 
-/// An error for the first setting with which the node cannot work.
+/// Returns an error for the first setting that prevents the node from working.
 pub(super) fn check(config: &Config) -> Result<(), SteeringError> {
-    required(config, []).iter().find_map(Sysctl::fault).map_or(Ok(()), Err)
+    required(config, []).iter().find_map(Sysctl::error).map_or(Ok(()), Err)
 }
 
-/// An error unless packets of the families of these addresses are forwarded.
+/// Returns an error unless the kernel forwards the address families of `addresses`.
 pub(super) fn check_forwarding(
     config: &Config,
     addresses: impl Iterator<Item = IpAddr>,
 ) -> Result<(), SteeringError> {
     let mut settings = required(config, addresses).into_iter().filter(|it| it.impact == Impact::Forwarding);
-    settings.find_map(|setting| setting.fault()).map_or(Ok(()), Err)
+    settings.find_map(|setting| setting.error()).map_or(Ok(()), Err)
 }
 
-/// What will not work with more than one node.
-pub(super) fn advice(config: &Config) -> Vec<Advice> {
+/// Returns the settings that work for one node but not for a cluster.
+pub(super) fn advice(config: &Config) -> Vec<SysctlAdvice> {
     let settings = required(config, []).into_iter().filter(|setting| setting.impact == Impact::Cluster);
     settings.filter_map(|setting| setting.advice(&read)).collect()
 }
 
 impl Sysctl {
-    /// As sysctl(8) writes it.
+    /// Returns the key in sysctl(8) notation.
     pub(super) fn key(&self) -> String {
         self.key_of(&self.device)
     }
 
-    /// `None` if the setting fits. A device that does not exist yet will inherit `default`.
-    pub(super) fn advice(&self, read: Read<'_>) -> Option<Advice> {
-        let Rule { family, name, max_with_all, fits, why } = *self.rule;
+    /// Returns `None` if the setting is suitable. A device that does not exist yet will inherit `default`.
+    pub(super) fn advice(&self, read: Read<'_>) -> Option<SysctlAdvice> {
+        let Rule { family, name, max_with_all, accepted, why } = *self.rule;
         let own = read(&self.key()).or_else(|| read(&self.key_of("default")));
         let all = if max_with_all { read(&self.key_of("all")) } else { None };
-        let found = own.max(all).filter(|found| !fits.contains(found))?;
+        let found = own.max(all).filter(|found| !accepted.contains(found))?;
         let key = match (family, name) {
             ("ipv4", "forwarding") => "net.ipv4.ip_forward".to_owned(),
             (_, "disable_ipv6") => self.key_of("default"),
-            _ if all > Some(fits[0]) => self.key_of("all"),
+            _ if all > Some(accepted[0]) => self.key_of("all"),
             _ => self.key(),
         };
-        Some(Advice { key: self.key(), found, why, fix: format!("sysctl -w {key}={}", fits[0]) })
+        Some(SysctlAdvice { key: self.key(), found, why, fix: format!("sysctl -w {key}={}", accepted[0]) })
     }
 
-    /// An error if the setting does not fit and the node cannot work with it.
-    pub(super) fn fault(&self) -> Option<SteeringError> {
+    /// Returns an error if the setting is unsuitable and prevents the node from working.
+    pub(super) fn error(&self) -> Option<SteeringError> {
         match self.impact {
             Impact::Forwarding => self.advice(&read).map(SteeringError::NotForwarding),
             Impact::SharedMac => self.advice(&read).map(SteeringError::Setting),
@@ -185,7 +185,7 @@ impl Sysctl {
 
     /// Writes the recommended value.
     pub(super) fn restore(&self) -> io::Result<()> {
-        fs::write(path(&self.key()), self.rule.fits[0].to_string())
+        fs::write(path(&self.key()), self.rule.accepted[0].to_string())
     }
 
     fn key_of(&self, device: &str) -> String {
@@ -193,12 +193,12 @@ impl Sysctl {
     }
 }
 
-/// `None` where the kernel has no such setting: a family that is compiled out needs no forwarding.
+/// Reads a sysctl. Returns `None` if the kernel lacks it: a family that is compiled out needs no forwarding.
 pub(super) fn read(key: &str) -> Option<u32> {
     fs::read_to_string(path(key)).ok()?.trim().parse().ok()
 }
 
-/// Device names may hold dots, which sysctl(8) writes as slashes.
+/// Returns the /proc/sys path of `key`. In sysctl(8) notation, dots in a device name are written as slashes.
 fn path(key: &str) -> String {
     let parts: Vec<String> = key.split('.').map(|part| part.replace('/', ".")).collect();
     format!("/proc/sys/{}", parts.join("/"))
@@ -216,7 +216,7 @@ mod tests {
         Config {
             tun: "pontoon0".into(),
             mtu: 1_400,
-            between: None,
+            cluster_address: None,
             outside: side("eth0.5"),
             inside: side("eth1"),
         }
@@ -225,7 +225,7 @@ mod tests {
     const V4: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
     const V6: IpAddr = IpAddr::V6(std::net::Ipv6Addr::LOCALHOST);
 
-    /// The keys with this impact that do not fit on a host where all but `settings` are 0.
+    /// Returns the unsuitable keys with this impact, on a host where every sysctl not in `settings` is 0.
     fn unmet(config: &Config, inner: &[IpAddr], impact: Impact, settings: &[(&str, u32)]) -> Vec<String> {
         let settings: BTreeMap<&str, u32> = settings.iter().copied().collect();
         let read = |key: &str| Some(settings.get(key).copied().unwrap_or(0));
@@ -252,21 +252,21 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_address_needs_more() {
+    fn shared_mac_requires_additional_sysctls() {
         let shared = Config { inside: Side { mode: Mode::SharedMac, ..config().inside }, ..config() };
         let good = [("net.ipv4.conf.eth1.arp_ignore", 1), ("net.ipv4.conf.eth1.arp_announce", 2)];
-        let deaf = [good[0], good[1], ("net.ipv6.conf.all.drop_unicast_in_l2_multicast", 1)];
+        let dropping = [good[0], good[1], ("net.ipv6.conf.all.drop_unicast_in_l2_multicast", 1)];
         let unmet =
             |config: &Config, settings: &[(&str, u32)]| unmet(config, &[], Impact::SharedMac, settings);
         assert!(unmet(&shared, &good).is_empty());
         assert_eq!(unmet(&shared, &good[..1]), [good[1].0]);
         assert_eq!(unmet(&shared, &good[1..]), [good[0].0]);
-        assert_eq!(unmet(&shared, &deaf), ["net.ipv6.conf.eth1.drop_unicast_in_l2_multicast"]);
-        assert!(unmet(&config(), &deaf).is_empty(), "nothing is shared");
+        assert_eq!(unmet(&shared, &dropping), ["net.ipv6.conf.eth1.drop_unicast_in_l2_multicast"]);
+        assert!(unmet(&config(), &dropping).is_empty(), "nothing is shared");
     }
 
     #[test]
-    fn the_higher_of_all_and_the_device_counts() {
+    fn higher_of_all_and_device_value_applies() {
         for (settings, expected) in [
             ("all.arp_ignore=1 all.arp_announce=2", ""),
             ("all.arp_ignore=1 all.arp_announce=2 eth1.rp_filter=1", "eth1.rp_filter"),

@@ -1,4 +1,4 @@
-//! Mode `announce`: who is heard, who is silent, and what other hosts learn.
+//! Mode `announce`: which node answers, and what other hosts learn.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::Ordering;
@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use node::steering::Mode;
 
-use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, World};
+use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv};
 
 #[test]
 fn one_node_answers_and_the_address_follows_it() {
-    let Some(world) = World::build("follow") else { return };
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&world, at, Mode::Announce)).collect();
-    let capture = Capture::start(&world.client());
+    let Some(env) = TestEnv::build("follow") else { return };
+    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
+    let capture = Capture::start(&env.client());
     for ip in SERVICE {
-        assert!(!world.reaches(ip), "{ip} while nobody holds it");
+        assert!(!env.reaches(ip), "{ip} while no node holds it");
     }
     for holder in [0, 1, 2, 1] {
         for node in &nodes {
@@ -22,18 +22,18 @@ fn one_node_answers_and_the_address_follows_it() {
         }
         nodes[holder].hold();
         for ip in SERVICE {
-            // The announcement alone leads the client here, whose cache names the holder before.
-            world.within(Duration::from_secs(5), || {
-                world.reaches(ip) && world.cache(ip).as_ref() == Some(&nodes[holder].mac)
+            // The client's cache names the previous holder, so only the announcement can redirect it.
+            env.wait_until(Duration::from_secs(5), || {
+                env.reaches(ip) && env.cache(ip).as_ref() == Some(&nodes[holder].mac)
             });
         }
-        world.forget();
+        env.flush_neighbours();
         for ip in SERVICE {
-            assert!(world.reaches(ip), "{ip} asked for");
-            assert_eq!(world.cache(ip).as_ref(), Some(&nodes[holder].mac), "{ip}");
+            assert!(env.reaches(ip), "{ip} after address resolution");
+            assert_eq!(env.cache(ip).as_ref(), Some(&nodes[holder].mac), "{ip}");
         }
     }
-    // Each claim names the node that held the address then: never the third while it had not been holder.
+    // A node first claims the address only when it becomes the holder.
     let claims = capture.claims();
     assert!(claims.iter().any(|(ip, _)| ip == SERVICE[0]) && claims.iter().any(|(ip, _)| ip == SERVICE[1]));
     let of_service = claims.iter().filter(|(ip, _)| SERVICE.contains(&ip.as_str()));
@@ -42,22 +42,22 @@ fn one_node_answers_and_the_address_follows_it() {
     assert!(first_of(0) < first_of(1) && first_of(1) < first_of(2), "{claims:?}");
 }
 
-/// Owners answer clients straight from the service address. The client must not learn their Ethernet address for it.
+/// Owners reply to clients directly from the service address. The client must not learn their MAC address for it.
 //= test CL-19
 #[test]
-fn a_node_that_does_not_hold_the_address_sends_from_it_and_leaves_no_trace() {
-    let Some(world) = World::build("straight") else { return };
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&world, at, Mode::Announce)).collect();
+fn non_holder_sends_from_service_address_without_claiming_it() {
+    let Some(env) = TestEnv::build("straight") else { return };
+    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(&env, at, Mode::Announce)).collect();
     nodes[0].hold();
     for ip in SERVICE {
-        world.within(Duration::from_secs(5), || world.reaches(ip));
+        env.wait_until(Duration::from_secs(5), || env.reaches(ip));
     }
-    let capture = Capture::start(&world.client());
+    let capture = Capture::start(&env.client());
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
-        let listener = world.listen(client);
+        let listener = env.listen(client);
         for node in &nodes[1..] {
-            // Nobody is known to it: it must ask for the client, which is when the source is given away.
-            node.forget();
+            // With an empty cache the node must resolve the client, which could reveal the source address.
+            node.flush_neighbours();
             let to = listener.local_addr().unwrap();
             let from = SocketAddr::new(service.parse().unwrap(), 4500);
             node.call(move |_| UdpSocket::bind(from).unwrap().send_to(b"from owner", to).unwrap());
@@ -65,30 +65,30 @@ fn a_node_that_does_not_hold_the_address_sends_from_it_and_leaves_no_trace() {
             let (_, from) = listener.recv_from(&mut octets).unwrap();
             assert_eq!(from.to_string(), SocketAddr::new(service.parse().unwrap(), 4500).to_string());
         }
-        assert_eq!(world.cache(service).as_ref(), Some(&nodes[0].mac), "{service}");
+        assert_eq!(env.cache(service).as_ref(), Some(&nodes[0].mac), "{service}");
     }
     for (ip, mac) in capture.claims() {
         assert!(!SERVICE.contains(&ip.as_str()) || mac == nodes[0].mac, "{mac} claims {ip}");
     }
 }
 
-/// What was asked while a process stood still is not answered when it goes on as no holder any more.
+/// A process that lost the address while paused does not answer the requests that queued meanwhile.
 #[test]
-fn a_deposed_holder_answers_no_question_that_waited() {
-    let Some(world) = World::build("deposed") else { return };
-    let nodes: Vec<Node> = (0..2).map(|at| Node::start(&world, at, Mode::Announce)).collect();
+fn deposed_holder_ignores_queued_requests() {
+    let Some(env) = TestEnv::build("deposed") else { return };
+    let nodes: Vec<Node> = (0..2).map(|at| Node::start(&env, at, Mode::Announce)).collect();
     nodes[0].hold();
     nodes[1].hold();
     for ip in SERVICE {
-        world.within(Duration::from_secs(5), || world.reaches(ip));
+        env.wait_until(Duration::from_secs(5), || env.reaches(ip));
     }
-    // Node 0 still has its tasks, as after a pause: only the right is gone.
+    // As after a pause, node 0's tasks still run but it is no longer entitled to the address.
     nodes[0].entitled.store(false, Ordering::Relaxed);
-    let capture = Capture::start(&world.client());
+    let capture = Capture::start(&env.client());
     for _ in 0..5 {
-        world.forget();
+        env.flush_neighbours();
         for ip in SERVICE {
-            world.within(Duration::from_secs(5), || world.reaches(ip));
+            env.wait_until(Duration::from_secs(5), || env.reaches(ip));
         }
     }
     for (ip, mac) in capture.claims() {

@@ -1,5 +1,5 @@
 //! Steering of several nodes on one bridge, in real network namespaces.
-#![allow(clippy::unwrap_used)] // a test file: the helpers of tests may fail as tests do
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod announce;
 mod external;

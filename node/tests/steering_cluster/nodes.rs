@@ -1,12 +1,12 @@
-//! Several nodes on one bridge, each with its steering in a namespace and thread of its own, and a client beside them.
+//! Test fixture: several nodes and a client on one bridge. Each node runs its steering in its own namespace and thread.
 //!
 //! ```text
 //!   client 192.0.2.50, 2001:db8:1::50 ──┐
 //!                                       bridge ── out0 of node 0, 1, 2   own addresses .11, .12, .13 and ::11, ::12, ::13
-//!   (what passes the bridge is captured at the client)                   service addresses .1 and ::1 on each TUN
+//!   (the bridge's traffic is captured at the client)                     service addresses .1 and ::1 on each TUN
 //! ```
 //!
-//! Without the right to make namespaces `World::build` says so and gives nothing.
+//! Without permission to create namespaces, `TestEnv::build` prints a skip message and returns `None`.
 
 use std::fs::File;
 use std::io::Read;
@@ -19,23 +19,23 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 use node::io::{TunDevice, TunOptions};
-use node::steering::{Config, Entitled, Filter, Mode, Probe, ServiceAddress, Side, Steering, Ways};
+use node::steering::{Config, Entitled, Filter, Mode, Probe, RouteManager, ServiceAddress, Side, Steering};
 
 pub const TUN: &str = "pontoon0";
 pub const SERVICE: [&str; 2] = ["192.0.2.1", "2001:db8:1::1"];
 pub const CLIENT: [&str; 2] = ["192.0.2.50", "2001:db8:1::50"];
 pub const NODES: usize = 3;
 
-/// What a node has, for the jobs that a test gives it.
-pub struct Inner {
+/// The state of a node that test jobs can access.
+pub struct NodeState {
     pub steering: Steering,
-    pub ways: Ways,
+    pub routes: RouteManager,
     pub filter: Option<Filter>,
     pub tun: TunDevice,
     pub runtime: tokio::runtime::Runtime,
 }
 
-type Job = Box<dyn FnOnce(&mut Inner) + Send>;
+type Job = Box<dyn FnOnce(&mut NodeState) + Send>;
 
 /// A gateway's steering, in its own namespace and thread.
 pub struct Node {
@@ -46,12 +46,12 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn start(world: &World, at: usize, mode: Mode) -> Node {
-        Node::try_start(world, at, mode).unwrap()
+    pub fn start(env: &TestEnv, at: usize, mode: Mode) -> Node {
+        Node::try_start(env, at, mode).unwrap()
     }
 
-    pub fn try_start(world: &World, at: usize, mode: Mode) -> Result<Node, String> {
-        let namespace = world.node(at);
+    pub fn try_start(env: &TestEnv, at: usize, mode: Mode) -> Result<Node, String> {
+        let namespace = env.node(at);
         let (jobs, queue) = mpsc::channel::<Job>();
         let (ready, is_ready) = mpsc::channel();
         let inside = namespace.clone();
@@ -59,23 +59,23 @@ impl Node {
             enter(&inside);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let tun = TunDevice::open(&TunOptions { offload: false, ..TunOptions::new(TUN, 1_400) }).unwrap();
-            let (mut steering, ways) = match runtime.block_on(Steering::up(config(mode))) {
+            let (mut steering, routes) = match runtime.block_on(Steering::up(config(mode))) {
                 Ok(up) => up,
                 Err(error) => return ready.send(Err(error.to_string())).unwrap(),
             };
             let filter = steering.take_filter();
-            let mut inner = Inner { steering, ways, filter, tun, runtime };
+            let mut inner = NodeState { steering, routes, filter, tun, runtime };
             ready.send(Ok(())).unwrap();
             loop {
-                // The answering tasks live between the jobs.
+                // The responder tasks run between jobs.
                 inner.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
                 match queue.try_recv() {
                     Ok(job) => job(&mut inner),
                     Err(mpsc::TryRecvError::Empty) => {}
                     Err(mpsc::TryRecvError::Disconnected) => {
-                        let Inner { steering, ways, runtime, tun: _tun, filter: _filter } = inner;
+                        let NodeState { steering, routes, runtime, tun: _tun, filter: _filter } = inner;
                         return runtime.block_on(async {
-                            ways.close().await;
+                            routes.close().await;
                             steering.down().await;
                         });
                     }
@@ -88,57 +88,57 @@ impl Node {
         Ok(Node { jobs, entitled: Arc::new(AtomicBool::new(true)), mac, namespace })
     }
 
-    /// Runs a job in the node's thread and namespace, between whose jobs its tasks go on.
-    pub fn call<T: Send + 'static>(&self, job: impl FnOnce(&mut Inner) -> T + Send + 'static) -> T {
+    /// Runs a job in the node's thread and namespace, and returns its result.
+    pub fn call<T: Send + 'static>(&self, job: impl FnOnce(&mut NodeState) -> T + Send + 'static) -> T {
         let (done, is_done) = mpsc::channel();
         let job: Job = Box::new(move |inner| done.send(job(inner)).unwrap());
         self.jobs.send(job).unwrap();
         is_done.recv().unwrap()
     }
 
-    fn right(&self) -> Entitled {
-        let right = self.entitled.clone();
-        Arc::new(move || right.load(Ordering::Relaxed))
+    fn entitlement(&self) -> Entitled {
+        let entitled = self.entitled.clone();
+        Arc::new(move || entitled.load(Ordering::Relaxed))
     }
 
     pub fn hold(&self) {
-        let right = self.right();
-        self.call(move |inner| inner.runtime.block_on(inner.steering.hold(Probe::Skip, right)).unwrap());
+        let entitled = self.entitlement();
+        self.call(move |inner| inner.runtime.block_on(inner.steering.hold(Probe::Skip, entitled)).unwrap());
     }
 
     pub fn share(&self) {
-        let right = self.right();
-        self.call(move |inner| inner.runtime.block_on(inner.steering.share(right)).unwrap());
+        let entitled = self.entitlement();
+        self.call(move |inner| inner.runtime.block_on(inner.steering.share(entitled)).unwrap());
     }
 
     pub fn release(&self) {
         self.call(|inner| inner.steering.release());
     }
 
-    pub fn forget(&self) {
-        forget(&self.namespace);
+    pub fn flush_neighbours(&self) {
+        flush_neighbours(&self.namespace);
     }
 }
 
-/// A bridge with a client and nodes; removed at the end.
-pub struct World {
+/// A bridge with a client and nodes, removed on drop.
+pub struct TestEnv {
     name: String,
 }
 
-impl World {
-    pub fn build(test: &str) -> Option<World> {
-        let world = World { name: format!("pc{}{test}", process::id()) };
-        if !succeeds(&format!("ip netns add {}", world.client())) {
-            println!("SKIPPED {test}: no permission to make network namespaces");
+impl TestEnv {
+    pub fn build(test: &str) -> Option<TestEnv> {
+        let env = TestEnv { name: format!("pc{}{test}", process::id()) };
+        if !succeeds(&format!("ip netns add {}", env.client())) {
+            println!("SKIPPED {test}: no permission to create network namespaces");
             return None;
         }
-        let bridge = world.bridge();
+        let bridge = env.bridge();
         run(&format!("ip netns add {bridge}"));
         run(&format!("ip -n {bridge} link add br0 type bridge"));
         run(&format!("ip -n {bridge} link set br0 up"));
-        world.attach(&world.client(), "eth0", CLIENT.map(str::to_owned));
+        env.attach(&env.client(), "eth0", CLIENT.map(str::to_owned));
         for at in 0..NODES {
-            let node = world.node(at);
+            let node = env.node(at);
             run(&format!("ip netns add {node}"));
             for setting in [
                 "net.ipv4.ip_forward=1",
@@ -148,9 +148,9 @@ impl World {
             ] {
                 run(&format!("ip netns exec {node} sysctl -qw {setting}"));
             }
-            world.attach(&node, "out0", [false, true].map(|v6| world.own(at, v6)));
+            env.attach(&node, "out0", [false, true].map(|v6| env.node_address(at, v6)));
         }
-        Some(world)
+        Some(env)
     }
 
     fn attach(&self, namespace: &str, device: &str, addresses: [String; 2]) {
@@ -185,29 +185,29 @@ impl World {
         word_after(&run(&format!("ip -n {} neigh show {ip} dev eth0", self.client())), "lladdr")
     }
 
-    pub fn forget(&self) {
-        forget(&self.client());
+    pub fn flush_neighbours(&self) {
+        flush_neighbours(&self.client());
     }
 
-    pub fn within(&self, time: Duration, mut holds: impl FnMut() -> bool) {
+    pub fn wait_until(&self, time: Duration, mut holds: impl FnMut() -> bool) {
         let start = Instant::now();
         while !holds() {
-            assert!(start.elapsed() < time, "it did not come about in {time:?}");
+            assert!(start.elapsed() < time, "condition not met within {time:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// The own address of a node.
-    pub fn own(&self, at: usize, v6: bool) -> String {
+    /// Returns a node's own address.
+    pub fn node_address(&self, at: usize, v6: bool) -> String {
         format!("{}{}", if v6 { "2001:db8:1::1" } else { "192.0.2.1" }, at + 1)
     }
 
-    /// Changes how the bridge forwards.
-    pub fn bridge_does(&self, settings: &str) {
+    /// Changes the bridge's settings.
+    pub fn configure_bridge(&self, settings: &str) {
         run(&format!("ip -n {} link set br0 type bridge {settings}", self.bridge()));
     }
 
-    /// Answers beyond the first to a ping.
+    /// Counts duplicate replies to a ping.
     pub fn duplicates(&self, ip: &str) -> usize {
         run(&format!("ip netns exec {} ping -c 3 -i 0.1 -W 1 {ip}", self.client())).matches("DUP!").count()
     }
@@ -222,7 +222,7 @@ impl World {
         thread.join().unwrap()
     }
 
-    /// A socket of the client.
+    /// Binds a UDP socket in the client's namespace.
     pub fn listen(&self, ip: &str) -> UdpSocket {
         let ip = ip.parse::<IpAddr>().unwrap();
         let socket = self.at_client(move || UdpSocket::bind((ip, 0)).unwrap());
@@ -231,7 +231,7 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for TestEnv {
     fn drop(&mut self) {
         let nodes = (0..NODES).map(|at| self.node(at));
         for namespace in nodes.chain([self.client(), self.bridge()]) {
@@ -240,7 +240,7 @@ impl Drop for World {
     }
 }
 
-/// ARP and neighbour discovery as the client sees them.
+/// A capture of ARP and neighbour discovery at the client.
 pub struct Capture(Option<Child>);
 
 impl Capture {
@@ -253,15 +253,14 @@ impl Capture {
             .spawn()
             .unwrap();
         let mut capture = Capture(Some(child));
-        // It says so when it listens.
-        let mut told = [0; 1];
-        capture.0.as_mut().unwrap().stderr.as_mut().unwrap().read_exact(&mut told).unwrap();
+        // tcpdump writes to stderr once it is listening.
+        let mut byte = [0; 1];
+        capture.0.as_mut().unwrap().stderr.as_mut().unwrap().read_exact(&mut byte).unwrap();
         std::thread::sleep(Duration::from_millis(200));
         capture
     }
 
-    /// Who said of which address that it is its own: an ARP sender, the target of an advertisement, the source of a
-    /// solicitation.
+    /// Returns the (IP, MAC) pairs claimed in the capture: ARP senders, advertisement targets and solicitation sources.
     pub fn claims(mut self) -> Vec<(String, String)> {
         std::thread::sleep(Duration::from_millis(300));
         let mut child = self.0.take().unwrap();
@@ -300,7 +299,7 @@ fn config(mode: Mode) -> Config {
     Config {
         tun: TUN.into(),
         mtu: 1_400,
-        between: None,
+        cluster_address: None,
         outside: Side {
             device: "out0".into(),
             addresses: vec![service(SERVICE[0], 24), service(SERVICE[1], 64)],
@@ -310,12 +309,12 @@ fn config(mode: Mode) -> Config {
     }
 }
 
-/// Moves this thread into a namespace for the rest of its life.
+/// Moves this thread into a network namespace permanently.
 pub fn enter(namespace: &str) {
     setns(File::open(format!("/run/netns/{namespace}")).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
 }
 
-fn forget(namespace: &str) {
+fn flush_neighbours(namespace: &str) {
     for family in ["-4", "-6"] {
         run(&format!("ip -n {namespace} {family} neigh flush all"));
     }

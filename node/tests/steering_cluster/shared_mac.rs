@@ -1,4 +1,5 @@
-//! Mode `shared-mac`: all nodes answer with one Ethernet address, all are shown all, and each packet has one taker.
+//! Mode `shared-mac`: all nodes answer with one MAC address and receive every frame, and exactly one accepts each
+//! packet.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -7,62 +8,62 @@ use std::time::{Duration, Instant};
 
 use ipsec::policy::{Network, Selector};
 use ipsec::types::{Segment, Spi};
-use node::io::{EspSocket, InnerBatch, Inside, Kept, Outside, RecvBatch};
+use node::io::{EspSocket, InnerBatch, Inside, KeptSegments, Outside, RecvBatch};
 use node::steering::Mode;
 
-use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, World, run, succeeds};
+use crate::nodes::{CLIENT, Capture, NODES, Node, SERVICE, TestEnv, run, succeeds};
 
 const SHARED: [&str; 2] = ["01:00:5e:40:02:01", "33:33:40:00:00:01"];
 
-/// Segments are dealt out in turn.
+/// Returns the segments of node `at`, assigned round-robin.
 fn owned(at: usize) -> impl Iterator<Item = Segment> {
     Segment::all().filter(move |segment| usize::from(segment.0) % NODES == at)
 }
 
-/// Nodes that answer, each with its own segments.
-fn sharing(world: &World) -> Vec<Node> {
-    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(world, at, Mode::SharedMac)).collect();
+/// Starts all nodes, each answering for the shared address and owning its segments.
+fn start_shared_nodes(env: &TestEnv) -> Vec<Node> {
+    let nodes: Vec<Node> = (0..NODES).map(|at| Node::start(env, at, Mode::SharedMac)).collect();
     for (at, node) in nodes.iter().enumerate() {
         node.share();
-        own(node, owned(at).collect());
+        set_owned(node, owned(at).collect());
     }
     nodes
 }
 
-fn own(node: &Node, segments: BTreeSet<Segment>) {
+fn set_owned(node: &Node, segments: BTreeSet<Segment>) {
     node.call(move |inner| inner.filter.as_mut().unwrap().set_owned(segments).unwrap());
 }
 
 #[test]
-fn all_answer_with_one_address_and_one_answers_a_ping() {
-    let Some(world) = World::build("ping") else { return };
-    let nodes = sharing(&world);
-    let capture = Capture::start(&world.client());
+fn nodes_share_one_mac_and_only_one_answers_ping() {
+    let Some(env) = TestEnv::build("ping") else { return };
+    let nodes = start_shared_nodes(&env);
+    let capture = Capture::start(&env.client());
     for (ip, mac) in SERVICE.into_iter().zip(SHARED) {
-        world.within(Duration::from_secs(5), || world.reaches(ip));
-        assert_eq!(world.cache(ip).as_deref(), Some(mac), "{ip}");
-        assert_eq!(world.duplicates(ip), 0, "{ip}");
+        env.wait_until(Duration::from_secs(5), || env.reaches(ip));
+        assert_eq!(env.cache(ip).as_deref(), Some(mac), "{ip}");
+        assert_eq!(env.duplicates(ip), 0, "{ip}");
     }
-    // A takeover tells nobody anything: only what the kernels let through changes.
-    own(&nodes[0], BTreeSet::new());
+    // A takeover sends no announcement; only the kernel filters change.
+    set_owned(&nodes[0], BTreeSet::new());
     for ip in SERVICE {
-        assert!(!world.reaches(ip), "{ip}: segment 0 is nobody's");
+        assert!(!env.reaches(ip), "{ip}: segment 0 has no owner");
     }
-    own(&nodes[1], owned(0).chain(owned(1)).collect());
-    world.forget();
+    set_owned(&nodes[1], owned(0).chain(owned(1)).collect());
+    env.flush_neighbours();
     for ip in SERVICE {
-        assert!(world.reaches(ip), "{ip} at the new owner");
-        assert_eq!(world.duplicates(ip), 0, "{ip}");
+        assert!(env.reaches(ip), "{ip} at the new owner");
+        assert_eq!(env.duplicates(ip), 0, "{ip}");
     }
     for (ip, mac) in capture.claims() {
         let own = nodes.iter().any(|node| node.mac == mac);
         assert!(
             !SERVICE.contains(&ip.as_str()) || own,
-            "a frame of {mac} about {ip}: stations speak, groups do not"
+            "frame from {mac} about {ip}: the source must be a node's unicast MAC"
         );
     }
-    // The filter goes with the process. An administrator can list it.
-    let tables = |at: usize| run(&format!("ip netns exec {} nft list ruleset", world.node(at)));
+    // An administrator can list the filter, and it disappears with its owner.
+    let tables = |at: usize| run(&format!("ip netns exec {} nft list ruleset", env.node(at)));
     assert!(tables(2).contains("table inet pontoon") && tables(2).contains("meta pkttype set host"));
     nodes[2].call(|inner| inner.filter = None);
     assert!(!tables(2).contains("pontoon"));
@@ -70,13 +71,13 @@ fn all_answer_with_one_address_and_one_answers_a_ping() {
 
 /// Each datagram reaches one node: the owner of its segment.
 #[test]
-fn the_kernel_shows_a_socket_only_what_is_served_there() {
-    let Some(world) = World::build("sockets") else { return };
-    let nodes = sharing(&world);
+fn udp_sockets_receive_only_owned_segments() {
+    let Some(env) = TestEnv::build("sockets") else { return };
+    let nodes = start_shared_nodes(&env);
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
-        world.within(Duration::from_secs(5), || world.reaches(service));
+        env.wait_until(Duration::from_secs(5), || env.reaches(service));
         let service: IpAddr = service.parse().unwrap();
-        let sender = world.listen(client);
+        let sender = env.listen(client);
         let from = sender.local_addr().unwrap();
         let (mut expected, mut sent) = (vec![Vec::new(); NODES], Vec::new());
         for number in 0..=255u8 {
@@ -101,7 +102,7 @@ fn the_kernel_shows_a_socket_only_what_is_served_there() {
         for (to, datagram) in &sent {
             sender.send_to(datagram, to).unwrap();
         }
-        // Too short to be judged.
+        // Too short to classify.
         sender.send_to(&[0xff], SocketAddr::new(service, 4500)).unwrap();
         for ((node, receiver), mut expected) in nodes.iter().zip(receivers).zip(expected) {
             let mut got = node.call(move |_| receiver());
@@ -114,11 +115,11 @@ fn the_kernel_shows_a_socket_only_what_is_served_there() {
 }
 
 #[test]
-fn protocol_50_too() {
-    let Some(world) = World::build("esp") else { return };
-    let nodes = sharing(&world);
+fn raw_esp_sockets_receive_only_owned_segments() {
+    let Some(env) = TestEnv::build("esp") else { return };
+    let nodes = start_shared_nodes(&env);
     for (service, client) in SERVICE.into_iter().zip(CLIENT) {
-        world.within(Duration::from_secs(5), || world.reaches(service));
+        env.wait_until(Duration::from_secs(5), || env.reaches(service));
         let (service, client): (IpAddr, IpAddr) = (service.parse().unwrap(), client.parse().unwrap());
         let sockets: Vec<_> = nodes
             .iter()
@@ -126,12 +127,12 @@ fn protocol_50_too() {
             .map(|(at, node)| {
                 node.call(move |_| {
                     let mut socket = EspSocket::open(service).unwrap();
-                    socket.keep(&Kept::of(owned(at)), false).unwrap();
+                    socket.set_filter(&KeptSegments::of(owned(at)), false).unwrap();
                     socket
                 })
             })
             .collect();
-        world.at_client(move || {
+        env.at_client(move || {
             let mut socket = EspSocket::open(client).unwrap();
             let mut batch = node::io::SendBatch::new();
             let route = node::io::Route { peer: SocketAddr::new(service, 0), tos: 0 };
@@ -146,11 +147,11 @@ fn protocol_50_too() {
     }
 }
 
-/// The client is the protected network here: its packets for tunnels go to the service address.
+/// Here the client acts as the protected network, routing packets for tunnels via the service address.
 #[test]
-fn an_inner_packet_enters_the_device_of_its_owner_alone() {
-    let Some(world) = World::build("inner") else { return };
-    let mut nodes = sharing(&world);
+fn inner_packet_enters_only_its_owners_tun() {
+    let Some(env) = TestEnv::build("inner") else { return };
+    let mut nodes = start_shared_nodes(&env);
     let networks = ["10.99.0.0/16", "10.98.0.0/16", "2001:db8:99::/64"];
     let host = |ip: &str| {
         Selector::network(Network {
@@ -159,7 +160,7 @@ fn an_inner_packet_enters_the_device_of_its_owner_alone() {
         })
     };
     let spi = |segment: u8| Spi(u64::from(segment) << 56 | 5);
-    // A site, a part of it that belongs to another peer, and clients with an address each, one inside of the site.
+    // A site, a subnet of it behind another peer, and clients with one address each, one of them inside the site.
     let reach = vec![
         (spi(0), vec![Selector::network(network("10.98.0.0/16"))]),
         (spi(1), vec![Selector::network(network("10.98.7.0/24")), host("10.98.200.1")]),
@@ -169,15 +170,15 @@ fn an_inner_packet_enters_the_device_of_its_owner_alone() {
     for node in &nodes {
         let (reach, networks) = (reach.clone(), networks.map(network));
         node.call(move |inner| {
-            inner.runtime.block_on(inner.ways.set(&networks)).unwrap();
-            inner.filter.as_mut().unwrap().set_reach(reach.into_iter()).unwrap();
+            inner.runtime.block_on(inner.routes.set(&networks)).unwrap();
+            inner.filter.as_mut().unwrap().set_remote_selectors(reach.into_iter()).unwrap();
         });
     }
     for (to, via) in [("10.96.0.0/14", SERVICE[0]), ("2001:db8:99::/64", SERVICE[1])] {
-        run(&format!("ip -n {} route add {to} via {via}", world.client()));
+        run(&format!("ip -n {} route add {to} via {via}", env.client()));
     }
     for ip in SERVICE {
-        world.within(Duration::from_secs(5), || world.reaches(ip));
+        env.wait_until(Duration::from_secs(5), || env.reaches(ip));
     }
     let table = [
         ("10.98.0.9", Some(0)),
@@ -191,13 +192,15 @@ fn an_inner_packet_enters_the_device_of_its_owner_alone() {
         ("10.99.0.6", None),
         ("2001:db8:99::6", None),
     ];
-    check_inner(&world, &nodes, &table);
-    // Segments 1 and 4 move, an SA ends, another gets what it had.
-    own(&nodes[1], BTreeSet::new());
-    own(&nodes[2], owned(1).chain(owned(2)).collect());
+    check_inner(&env, &nodes, &table);
+    // Segments 1 and 4 move, one SA is deleted, and another takes over its address.
+    set_owned(&nodes[1], BTreeSet::new());
+    set_owned(&nodes[2], owned(1).chain(owned(2)).collect());
     for node in &nodes {
         let reach = vec![(spi(5), vec![]), (spi(0), vec![host("10.99.0.5")])];
-        node.call(move |inner| inner.filter.as_mut().unwrap().set_reach(reach.into_iter()).unwrap());
+        node.call(move |inner| {
+            inner.filter.as_mut().unwrap().set_remote_selectors(reach.into_iter()).unwrap()
+        });
     }
     let table = [
         ("10.98.0.9", None),
@@ -206,17 +209,17 @@ fn an_inner_packet_enters_the_device_of_its_owner_alone() {
         ("2001:db8:99::5", None),
         ("10.99.0.5", Some(0)),
     ];
-    check_inner(&world, &nodes, &table);
+    check_inner(&env, &nodes, &table);
     // Without the filter nothing is forwarded at all.
     nodes.truncate(1);
     nodes[0].call(|inner| inner.filter = None);
-    check_inner(&world, &nodes, &[("10.99.0.5", None)]);
+    check_inner(&env, &nodes, &[("10.99.0.5", None)]);
 }
 
-fn check_inner(world: &World, nodes: &[Node], table: &[(&'static str, Option<usize>)]) {
+fn check_inner(env: &TestEnv, nodes: &[Node], table: &[(&'static str, Option<usize>)]) {
     for &(ip, owner) in table {
         let ip: IpAddr = ip.parse().unwrap();
-        world.at_client(move || {
+        env.at_client(move || {
             let any: IpAddr = if ip.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
             UdpSocket::bind((any, 0)).unwrap().send_to(b"inner", (ip, 9)).unwrap();
         });
@@ -228,9 +231,9 @@ fn check_inner(world: &World, nodes: &[Node], table: &[(&'static str, Option<usi
             })
         };
         if let Some(owner) = owner {
-            let begun = Instant::now();
+            let started = Instant::now();
             while arrived(owner) == 0 {
-                assert!(begun.elapsed() < Duration::from_secs(5), "{ip} did not come to node {owner}");
+                assert!(started.elapsed() < Duration::from_secs(5), "{ip} did not reach node {owner}");
             }
         }
         std::thread::sleep(Duration::from_millis(30));
@@ -247,22 +250,22 @@ fn destination(packet: &[u8]) -> Option<IpAddr> {
     }
 }
 
-type Got = Vec<Vec<u8>>;
+type Packets = Vec<Vec<u8>>;
 
-/// Opens the UDP sockets of a node; what is given back receives from them.
-fn receiver(node: &Node, at: usize, service: IpAddr) -> Box<dyn FnOnce() -> Got + Send> {
+/// Opens a node's UDP sockets and returns a closure that receives from them.
+fn receiver(node: &Node, at: usize, service: IpAddr) -> Box<dyn FnOnce() -> Packets + Send> {
     node.call(move |_| {
         let sockets = [(500, false), (4500, true)].map(|(port, marked)| {
             let mut socket = node::io::UdpSocket::open(SocketAddr::new(service, port)).unwrap();
-            socket.keep(&Kept::of(owned(at)), marked).unwrap();
+            socket.set_filter(&KeptSegments::of(owned(at)), marked).unwrap();
             socket
         });
         let receive = move || sockets.into_iter().flat_map(|mut socket| receive(&mut socket)).collect();
-        Box::new(receive) as Box<dyn FnOnce() -> Got + Send>
+        Box::new(receive) as Box<dyn FnOnce() -> Packets + Send>
     })
 }
 
-fn receive(socket: &mut dyn Outside) -> Got {
+fn receive(socket: &mut dyn Outside) -> Packets {
     let (mut got, mut batch) = (Vec::new(), RecvBatch::new());
     let start = Instant::now();
     while start.elapsed() < Duration::from_millis(300) {
@@ -288,37 +291,37 @@ fn network(text: &str) -> Network {
     Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() }
 }
 
-/// A bridge that snoops, with a querier, passes ARP and drops what clients send: each node notices.
+/// A snooping bridge with a querier passes ARP but drops the clients' packets. Every node detects this.
 #[test]
-fn a_bridge_that_keeps_group_frames_back_is_noticed() {
-    let Some(world) = World::build("snoop") else { return };
-    let nodes = sharing(&world);
-    let deaf = |node: &Node| node.call(|inner| inner.steering.deaf());
+fn bridge_dropping_multicast_frames_is_detected() {
+    let Some(env) = TestEnv::build("snoop") else { return };
+    let nodes = start_shared_nodes(&env);
+    let failures = |node: &Node| node.call(|inner| inner.steering.reception_failures());
     std::thread::sleep(Duration::from_secs(6));
-    assert!(nodes.iter().all(|node| deaf(node).is_empty()), "a bridge as it comes");
-    world.bridge_does(
+    assert!(nodes.iter().all(|node| failures(node).is_empty()), "default bridge settings");
+    env.configure_bridge(
         "mcast_snooping 1 mcast_querier 1 mcast_query_response_interval 1 mcast_query_interval 1",
     );
-    world.within(Duration::from_secs(30), || nodes.iter().all(|node| deaf(node).len() == 2));
-    let told = deaf(&nodes[0]).remove(0).text;
+    env.wait_until(Duration::from_secs(30), || nodes.iter().all(|node| failures(node).len() == 2));
+    let warning = failures(&nodes[0]).remove(0).text;
     assert!(
-        told.contains("on out0") && told.contains(SHARED[0]) && told.contains("mcast_snooping 0"),
-        "{told}"
+        warning.contains("on out0") && warning.contains(SHARED[0]) && warning.contains("mcast_snooping 0"),
+        "{warning}"
     );
-    // The advice is right.
-    world.bridge_does("mcast_snooping 0");
-    world.within(Duration::from_secs(10), || nodes.iter().all(|node| deaf(node).is_empty()));
+    // The suggested fix works.
+    env.configure_bridge("mcast_snooping 0");
+    env.wait_until(Duration::from_secs(10), || nodes.iter().all(|node| failures(node).is_empty()));
 }
 
-/// All kernels see what nobody listens to, and none may say so for the others.
+/// Every node's kernel sees packets to closed ports, and none may reject them on behalf of the cluster.
 #[test]
-fn no_node_refuses_for_the_others() {
-    let Some(world) = World::build("silent") else { return };
-    let _nodes = sharing(&world);
+fn closed_ports_send_no_rejection() {
+    let Some(env) = TestEnv::build("silent") else { return };
+    let _nodes = start_shared_nodes(&env);
     for service in SERVICE {
-        world.within(Duration::from_secs(5), || world.reaches(service));
+        env.wait_until(Duration::from_secs(5), || env.reaches(service));
         let closed = SocketAddr::new(service.parse().unwrap(), 9_999);
-        let (udp, tcp) = world.at_client(move || {
+        let (udp, tcp) = env.at_client(move || {
             let any = if closed.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
             let socket = UdpSocket::bind(any).unwrap();
             socket.connect(closed).unwrap();
@@ -332,12 +335,12 @@ fn no_node_refuses_for_the_others() {
 }
 
 #[test]
-fn a_kernel_that_wants_no_packets_in_group_frames_is_told_of() {
-    let Some(world) = World::build("deaf") else { return };
-    let node = world.node(0);
+fn drop_unicast_in_l2_multicast_is_reported() {
+    let Some(env) = TestEnv::build("deaf") else { return };
+    let node = env.node(0);
     assert!(succeeds(&format!(
         "ip netns exec {node} sysctl -qw net.ipv4.conf.out0.drop_unicast_in_l2_multicast=1"
     )));
-    let error = Node::try_start(&world, 0, Mode::SharedMac).err().unwrap();
+    let error = Node::try_start(&env, 0, Mode::SharedMac).err().unwrap();
     assert!(error.contains("drop_unicast_in_l2_multicast = 1"), "{error}");
 }

@@ -1,12 +1,13 @@
-//! Who has just backed a candidate does not campaign against it.
+//! After granting a vote, a node does not start an election for one heartbeat interval.
 //!
 //! ```text
-//!   a ballot comes ── the vote is flushed ── granted ── one heartbeat ──>
-//!   └───────────────────── no campaign of our own ─────────────────────┘
+//!   vote request ── the vote is flushed ── granted ── one heartbeat ──>
+//!   └───────────────────────── no campaign ──────────────────────────┘
 //! ```
 //!
-//! Until a vote is on the disk the status of a node names the old leader, and no lease protects the new one yet. A campaign
-//! then deposes the winner and finds no majority itself: all wait for a timeout. Raft's own timers are not held back by this.
+//! Until a vote is on disk, the node's status still names the old leader, and no lease protects the new one. A campaign
+//! at that point would depose the winner without reaching a majority itself, and all nodes would wait for a timeout.
+//! The hold-off does not affect Raft's own timers.
 
 use std::time::Duration;
 
@@ -15,19 +16,22 @@ use tokio::time::Instant;
 
 use crate::transport::Reply;
 
-pub(super) struct Courtesy {
-    lasts: Duration,
-    /// When a vote or a pre-vote was last granted. Locked while one is being decided.
+pub(super) struct CampaignHoldoff {
+    duration: Duration,
+    /// The time of the last granted vote or pre-vote. Locked while a request is being decided.
     granted_at: Mutex<Option<Instant>>,
 }
 
-impl Courtesy {
-    pub fn new(lasts: Duration) -> Courtesy {
-        Courtesy { lasts, granted_at: Mutex::new(None) }
+impl CampaignHoldoff {
+    pub fn new(duration: Duration) -> CampaignHoldoff {
+        CampaignHoldoff { duration, granted_at: Mutex::new(None) }
     }
 
-    /// Waits for the answer to a ballot, and notes it.
-    pub async fn note(&self, answer: impl Future<Output = Result<Reply, String>>) -> Result<Reply, String> {
+    /// Awaits the response to a vote request, and starts the hold-off if the vote was granted.
+    pub async fn observe(
+        &self,
+        answer: impl Future<Output = Result<Reply, String>>,
+    ) -> Result<Reply, String> {
         let mut granted_at = self.granted_at.lock().await;
         let reply = answer.await?;
         if matches!(reply, Reply::Vote(answer) if answer.granted) {
@@ -37,7 +41,7 @@ impl Courtesy {
     }
 
     pub fn allows_campaign(&self) -> bool {
-        self.granted_at.try_lock().is_ok_and(|at| at.is_none_or(|at| at.elapsed() >= self.lasts))
+        self.granted_at.try_lock().is_ok_and(|at| at.is_none_or(|at| at.elapsed() >= self.duration))
     }
 }
 
@@ -45,22 +49,23 @@ impl Courtesy {
 mod tests {
     use super::*;
     use crate::store::Vote;
-    use crate::transport::BallotAnswer;
+    use crate::transport::RequestVoteReply;
 
     #[tokio::test]
-    async fn nobody_campaigns_against_whom_he_backs() {
+    async fn granted_vote_holds_off_campaign() {
         let (running, over) = (Duration::MAX, Duration::ZERO);
-        for (granted, lasts, allowed) in [(true, running, false), (true, over, true), (false, running, true)]
+        for (granted, duration, allowed) in
+            [(true, running, false), (true, over, true), (false, running, true)]
         {
-            let courtesy = Courtesy::new(lasts);
-            assert!(courtesy.allows_campaign());
+            let holdoff = CampaignHoldoff::new(duration);
+            assert!(holdoff.allows_campaign());
             let answer = async {
-                assert!(!courtesy.allows_campaign(), "while the vote is flushed");
+                assert!(!holdoff.allows_campaign(), "while the vote is flushed");
                 let vote = Vote { term: 2, node: 7, committed: false };
-                Ok(Reply::Vote(BallotAnswer { vote, granted, last: None, integrity: None }))
+                Ok(Reply::Vote(RequestVoteReply { vote, granted, last: None, integrity: None }))
             };
-            courtesy.note(answer).await.unwrap();
-            assert_eq!(courtesy.allows_campaign(), allowed, "granted: {granted}, for {lasts:?}");
+            holdoff.observe(answer).await.unwrap();
+            assert_eq!(holdoff.allows_campaign(), allowed, "granted: {granted}, for {duration:?}");
         }
     }
 }

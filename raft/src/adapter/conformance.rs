@@ -1,11 +1,11 @@
-//! openraft's own suite for storages, on the log store in both engines and the state machine.
+//! Runs openraft's storage test suite against the state machine and both log engines.
 
 use std::sync::Arc;
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::{Log, Machine, Published, TypeConfig};
+use super::{Log, Published, StateMachine, TypeConfig};
 use crate::metrics::Timings;
 use crate::state::{ClusterId, NodeId};
 use crate::store::identity::{DataDir, Identity, Phase};
@@ -14,16 +14,16 @@ use crate::store::{DiskLog, Engine, Peer};
 
 struct Builder(Engine);
 
-/// Kept until the test has ended.
+/// Keeps the directory alive until the test ends.
 struct Guard {
     _dir: tempfile::TempDir,
-    _held: DataDir,
+    _data_dir: DataDir,
 }
 
-impl StoreBuilder<TypeConfig, Log, Machine, Guard> for Builder {
-    async fn build(&self) -> Result<(Guard, Log, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, Log, StateMachine, Guard> for Builder {
+    async fn build(&self) -> Result<(Guard, Log, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
         let identity = Identity {
             cluster: ClusterId([1; 16]),
             cluster_name: "c1".into(),
@@ -31,12 +31,12 @@ impl StoreBuilder<TypeConfig, Log, Machine, Guard> for Builder {
             me: Peer::default(),
             phase: Phase::Founding,
         };
-        let vault = Arc::new(held.bind(&identity).unwrap());
+        let keyring = Arc::new(data_dir.bind(&identity).unwrap());
         let timings = Arc::new(Timings::default());
-        let log = DiskLog::open(&held, &identity, vault.clone(), timings, self.0).unwrap();
-        let snapshots = Snapshots::open(&held.file("snapshots"), &identity, vault).unwrap();
-        let machine = Machine::open(Arc::new(snapshots), Published::new()).unwrap();
-        Ok((Guard { _dir: dir, _held: held }, Log::new(Arc::new(log)), machine))
+        let log = DiskLog::open(&data_dir, &identity, keyring.clone(), timings, self.0).unwrap();
+        let snapshots = Snapshots::open(&data_dir.file("snapshots"), &identity, keyring).unwrap();
+        let machine = StateMachine::open(Arc::new(snapshots), Published::new()).unwrap();
+        Ok((Guard { _dir: dir, _data_dir: data_dir }, Log::new(Arc::new(log)), machine))
     }
 }
 
@@ -46,11 +46,11 @@ fn suite(engine: Engine) {
 }
 
 #[test]
-fn openrafts_suite_passes_on_the_write_ahead_log() {
+fn openraft_suite_passes_on_wal() {
     suite(Engine::Wal);
 }
 
 #[test]
-fn openrafts_suite_passes_on_sled() {
+fn openraft_suite_passes_on_sled() {
     suite(Engine::Sled);
 }

@@ -1,4 +1,5 @@
-//! Puts `continuity` between openraft and the other nodes: it judges what comes in, and vouches for what a leader sends.
+//! Inserts `continuity` between openraft and the other nodes: checks inbound requests, and adds a proof of leadership
+//! to outbound appends.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,25 +8,25 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 
-use super::campaign_holdoff::Courtesy;
+use super::campaign_holdoff::CampaignHoldoff;
 use super::{Raft, TypeConfig, serve, vote};
 use crate::continuity::Continuity;
 use crate::store::Vote;
-use crate::transport::{Ballot, BallotAnswer, LeaderProof, Reply, Request};
+use crate::transport::{LeaderProof, Reply, Request, RequestVote, RequestVoteReply};
 
-pub(super) struct Guard {
+pub(super) struct ContinuityGuard {
     pub continuity: Arc<Continuity>,
     /// Set once openraft has started.
     pub metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
     started: Instant,
 }
 
-impl Guard {
-    pub fn new(continuity: Arc<Continuity>) -> Arc<Guard> {
-        Arc::new(Guard { continuity, metrics: OnceLock::new(), started: Instant::now() })
+impl ContinuityGuard {
+    pub fn new(continuity: Arc<Continuity>) -> Arc<ContinuityGuard> {
+        Arc::new(ContinuityGuard { continuity, metrics: OnceLock::new(), started: Instant::now() })
     }
 
-    /// The proof for an append that is sent now under the vote `leader`.
+    /// Returns the proof for an append that is sent now under the vote `leader`.
     pub fn proof(&self, leader: Vote) -> LeaderProof {
         let sent = self.started.elapsed();
         let confirmed = self.metrics.get().and_then(|metrics| {
@@ -47,11 +48,16 @@ impl Guard {
         }
     }
 
-    /// Answers a request of another node.
-    pub async fn serve(&self, raft: &Raft, courtesy: &Courtesy, request: Request) -> Result<Reply, String> {
+    /// Serves a request from another node.
+    pub async fn serve(
+        &self,
+        raft: &Raft,
+        holdoff: &CampaignHoldoff,
+        request: Request,
+    ) -> Result<Reply, String> {
         match &request {
-            Request::Vote(ballot) | Request::PreVote(ballot) => {
-                return self.answer(raft, courtesy, *ballot, request).await.map(Reply::Vote);
+            Request::Vote(vote_request) | Request::PreVote(vote_request) => {
+                return self.serve_vote(raft, holdoff, *vote_request, request).await.map(Reply::Vote);
             }
             Request::Append(append) => self.continuity.admit_append(append)?,
             Request::TransferLeader(_) if !self.continuity.may_campaign() => {
@@ -62,28 +68,28 @@ impl Guard {
         serve(raft, request).await
     }
 
-    async fn answer(
+    async fn serve_vote(
         &self,
         raft: &Raft,
-        courtesy: &Courtesy,
-        ballot: Ballot,
+        holdoff: &CampaignHoldoff,
+        vote_request: RequestVote,
         request: Request,
-    ) -> Result<BallotAnswer, String> {
-        if !self.continuity.admits_ballot(&ballot) {
-            // Not our own vote: the candidate would adopt it, and it may belong to a lost era.
+    ) -> Result<RequestVoteReply, String> {
+        if !self.continuity.admits_vote_request(&vote_request) {
+            // Do not return this node's vote: the candidate would adopt it, and it may belong to a lost era.
             let vote = Vote { term: 0, node: 0, committed: false };
             let integrity = Some(self.continuity.integrity());
-            return Ok(BallotAnswer { vote, granted: false, last: None, integrity });
+            return Ok(RequestVoteReply { vote, granted: false, last: None, integrity });
         }
         let binding = matches!(request, Request::Vote(_));
-        let reply = match ballot.is_poll() {
+        let reply = match vote_request.is_poll() {
             true => serve(raft, request).await,
-            false => courtesy.note(serve(raft, request)).await,
+            false => holdoff.observe(serve(raft, request)).await,
         };
-        let Reply::Vote(answer) = reply? else { unreachable!("a ballot is answered with a vote") };
+        let Reply::Vote(answer) = reply? else { unreachable!("a vote request gets a vote reply") };
         if binding && answer.granted {
-            self.continuity.granted(&ballot).map_err(|error| error.to_string())?;
+            self.continuity.record_grant(&vote_request).map_err(|error| error.to_string())?;
         }
-        Ok(BallotAnswer { integrity: Some(self.continuity.integrity()), ..answer })
+        Ok(RequestVoteReply { integrity: Some(self.continuity.integrity()), ..answer })
     }
 }

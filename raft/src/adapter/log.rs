@@ -1,7 +1,7 @@
 //! `RaftLogStorage` on a `LogStore`.
 //!
-//! Appends go on while they are flushed; votes, truncations and purges are awaited. What openraft asks for in order
-//! reaches the store in that order, and the store completes in that order.
+//! Appends return before they are flushed; votes, truncations and purges are awaited. Operations reach the store, and
+//! complete, in the order in which openraft issues them.
 
 use std::fmt::Debug;
 use std::io;
@@ -13,10 +13,10 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::{OrEntry, OrLogId, OrVote, TypeConfig, entry, log_id, or_entry, or_log_id, or_vote, vote};
-use crate::store::{Done, LogStore, StoreError};
+use crate::store::{Completion, LogStore, StoreError};
 use crate::transport::APPEND_LEN_MAX;
 
-/// Entries that are read at once on the way to the most that one append carries.
+/// The number of entries read at a time while filling an append.
 const READ_STEP: u64 = 64;
 
 #[derive(Clone)]
@@ -49,17 +49,18 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<OrEntry>, io::Error> {
-        let (mut entries, mut octets) = (Vec::new(), 0);
-        while start + (entries.len() as u64) < end && octets < APPEND_LEN_MAX {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        while start + (entries.len() as u64) < end && bytes < APPEND_LEN_MAX {
             let from = start + entries.len() as u64;
             let step = self.store.read(from..end.min(from + READ_STEP))?;
             if step.is_empty() {
                 break;
             }
             for entry in step {
-                // The one that is too much goes along: there is room for it, and the first must go in any case.
-                if octets < APPEND_LEN_MAX {
-                    octets += entry.weight();
+                // Include the entry that crosses the limit: the frame has room for it, and at least one entry must be
+                // sent.
+                if bytes < APPEND_LEN_MAX {
+                    bytes += entry.weight();
                     entries.push(or_entry(entry).map_err(io::Error::other)?);
                 }
             }
@@ -132,11 +133,11 @@ impl RaftLogStorage<TypeConfig> for Log {
 }
 
 impl Log {
-    async fn durable(&self, operation: impl FnOnce(&dyn LogStore, Done)) -> Result<(), io::Error> {
+    async fn durable(&self, operation: impl FnOnce(&dyn LogStore, Completion)) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
         operation(
             &*self.store,
-            // Nobody waits any more when the node is being stopped.
+            // The receiver is gone if the node is shutting down.
             Box::new(move |outcome| drop(done.send(outcome))),
         );
         match outcome.await {

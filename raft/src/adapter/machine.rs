@@ -1,8 +1,8 @@
-//! `RaftStateMachine` on `State`: applies commands, tells who waits, builds and installs snapshots.
+//! `RaftStateMachine` on `State`: applies commands, notifies waiters, and builds and installs snapshots.
 //!
-//! The state lives in memory; on disk it is the last snapshot and the log behind it. After each batch of entries the
-//! new state is published first, then the proposers are answered: whoever has an answer finds its effect in the
-//! published state.
+//! The state is kept in memory; on disk it consists of the last snapshot and the log after it. After each batch of
+//! entries, the new state is published before the proposers get their responses, so a proposer always finds its effect
+//! in the published state.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,28 +21,30 @@ use super::{
     Answer, OrLogId, OrSnapshotMeta, OrStoredMembership, Proposal, TypeConfig, log_id, members, meta,
     or_log_id, or_membership, or_meta,
 };
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::continuity::era;
-use crate::state::{Command, Outcome, Refusal, State, Touched, not_spoken, speaks};
+use crate::state::{
+    Command, Outcome, Refusal, State, Touched, supported_version, unsupported_version_message,
+};
 use crate::store::snapshot::{Meta, SnapshotFile, Snapshots};
 use crate::store::{LogId, Members, StoreError};
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// Batches of `Applied` that a slow reader may lag behind before it is told that it missed some.
+/// The number of `Applied` notifications that a slow reader may lag by before it gets a lag error.
 const APPLIED_BACKLOG: usize = 4096;
 
-/// Outcomes that are kept for who awaits one.
+/// The number of outcomes retained for forwarded proposals.
 const AWAITED_MAX: usize = 4096;
 
-/// What changed at an index. Refused commands change nothing and are not told.
+/// A notification of the changes at an index. Refused commands change nothing and are not reported.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
     Command {
         index: u64,
         touched: Arc<[Touched]>,
     },
-    /// The whole state came from a snapshot: read everything again.
+    /// The state was replaced by a snapshot; readers must reread everything.
     Snapshot {
         index: u64,
     },
@@ -57,72 +59,73 @@ impl Applied {
     }
 }
 
-/// Where the state machine shows what it has.
+/// The state and the notifications that the state machine publishes.
 #[derive(Debug)]
 pub struct Published {
     state: watch::Sender<Arc<State>>,
     applied: broadcast::Sender<Applied>,
-    /// The last entry that is applied, be it a command or not.
+    /// The index of the last applied entry of any kind.
     reached: watch::Sender<u64>,
-    /// Changed when the replicated members do.
+    /// Signalled when the replicated members change.
     members: watch::Sender<()>,
-    awaited: Awaited,
-    passing: Passing,
-    /// Why this program cannot go on, and a newer one can.
-    outgrown: watch::Sender<Option<StoreError>>,
-    /// This process, from just before its start is proposed.
+    awaited: RetainedOutcomes,
+    state_waiters: StateWaiters,
+    /// Set when this binary must stop because it has encountered data from a newer version.
+    too_old: watch::Sender<Option<StoreError>>,
+    /// The incarnation of this process, set just before its start is proposed.
     pub(crate) process: OnceLock<Incarnation>,
     /// Set when a discontinuity follows the start of this process, or is due and needs a new process.
     pub(crate) superseded: watch::Sender<bool>,
 }
 
-/// Those who want the state as it is right after one entry, to compare it with another node's.
+/// Callers that wait for the state directly after a given entry, to compare it with another node's.
 #[derive(Debug, Default)]
-struct Passing {
+struct StateWaiters {
     waiting: AtomicUsize,
-    wanted: Mutex<Vec<(u64, oneshot::Sender<Arc<State>>)>>,
+    requests: Mutex<Vec<(u64, oneshot::Sender<Arc<State>>)>>,
 }
 
-/// Outcomes that somebody here waits for who knows their index only later: proposals that another node commits.
+/// Recent outcomes, retained for forwarded proposals whose index is not known until the leader responds.
 #[derive(Debug, Default)]
-struct Awaited {
+struct RetainedOutcomes {
     waiting: AtomicUsize,
     outcomes: Mutex<VecDeque<Outcome>>,
 }
 
-/// Says that outcomes are awaited, as long as it lives.
+/// A guard that keeps outcomes retained while it exists.
 #[derive(Debug)]
-pub struct Awaiting(Arc<Published>);
+pub struct OutcomeGuard(Arc<Published>);
 
 impl Published {
     pub fn new() -> Arc<Published> {
         let (state, _) = watch::channel(Arc::new(State::default()));
         let (applied, _) = broadcast::channel(APPLIED_BACKLOG);
-        let (reached, members, awaited, passing, outgrown, process, superseded) = Default::default();
+        let (reached, members, awaited, state_waiters, too_old, process, superseded) = Default::default();
         Arc::new(Published {
             state,
             applied,
             reached,
             members,
             awaited,
-            passing,
-            outgrown,
+            state_waiters,
+            too_old,
             process,
             superseded,
         })
     }
 
-    /// This node has met something that only a newer program knows, and must stop: the first one is told.
-    pub fn outgrow(&self, why: &StoreError) {
-        self.outgrown.send_if_modified(|known| {
-            let news = known.is_none();
+    /// Records that this node must stop because it has encountered data from a newer version. Keeps only the first
+    /// error.
+    pub fn set_too_old(&self, why: &StoreError) {
+        self.too_old.send_if_modified(|known| {
+            let changed = known.is_none();
             known.get_or_insert_with(|| why.clone());
-            news
+            changed
         });
     }
 
-    pub fn outgrown(&self) -> watch::Receiver<Option<StoreError>> {
-        self.outgrown.subscribe()
+    pub fn too_old(&self) -> watch::Receiver<Option<StoreError>> {
+        self.too_old.subscribe()
     }
 
     pub fn members_changed(&self) -> watch::Receiver<()> {
@@ -131,38 +134,39 @@ impl Published {
 
     /// Waits until the entry at `index` is applied.
     pub async fn reached(&self, index: u64) {
-        // The sender lives as long as this.
+        // The sender lives as long as `self`.
         let _ = self.reached.subscribe().wait_for(|reached| *reached >= index).await;
     }
 
-    /// The state right after the entry at `index`; `None` when that is past. Dropped unsent when it turns out to be.
+    /// Returns a receiver for the state directly after the entry at `index`, or `None` if that entry is already
+    /// applied. The sender is dropped if the index is skipped.
     pub fn state_at(&self, index: u64) -> Option<oneshot::Receiver<Arc<State>>> {
         let (sender, receiver) = oneshot::channel();
-        let mut wanted = self.passing.wanted.lock().unwrap_or_else(PoisonError::into_inner);
-        wanted.push((index, sender));
-        self.passing.waiting.store(wanted.len(), Ordering::SeqCst);
+        let mut requests = self.state_waiters.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        requests.push((index, sender));
+        self.state_waiters.waiting.store(requests.len(), Ordering::SeqCst);
         (*self.reached.borrow() < index).then_some(receiver)
     }
 
-    /// The entry at `index` is applied to `state`.
-    fn pass(&self, index: u64, state: &State) {
-        if self.passing.waiting.load(Ordering::SeqCst) == 0 {
+    /// Notifies the waiters that `state` is the result of applying the entry at `index`.
+    fn notify_state_waiters(&self, index: u64, state: &State) {
+        if self.state_waiters.waiting.load(Ordering::SeqCst) == 0 {
             return;
         }
-        let mut wanted = self.passing.wanted.lock().unwrap_or_else(PoisonError::into_inner);
-        for (at, sender) in wanted.extract_if(.., |(at, _)| *at <= index) {
+        let mut requests = self.state_waiters.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        for (at, sender) in requests.extract_if(.., |(at, _)| *at <= index) {
             if at == index {
-                // Whoever does not wait any more needs no answer.
+                // The receiver may have stopped waiting.
                 let _ = sender.send(Arc::new(state.clone()));
             }
         }
-        self.passing.waiting.store(wanted.len(), Ordering::SeqCst);
+        self.state_waiters.waiting.store(requests.len(), Ordering::SeqCst);
     }
 
-    /// To be called before the proposal is sent.
-    pub fn await_outcomes(self: &Arc<Self>) -> Awaiting {
+    /// Starts retaining outcomes. Must be called before the proposal is sent.
+    pub fn await_outcomes(self: &Arc<Self>) -> OutcomeGuard {
         self.awaited.waiting.fetch_add(1, Ordering::SeqCst);
-        Awaiting(self.clone())
+        OutcomeGuard(self.clone())
     }
 
     fn keep_awaited<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome>) {
@@ -184,16 +188,16 @@ impl Published {
     }
 }
 
-impl Awaiting {
-    /// What came of the command at `index`, which is applied. `None`: it came with a snapshot, or is too long ago.
+impl OutcomeGuard {
+    /// Returns the outcome of the applied command at `index`, or `None` if it arrived in a snapshot or was evicted.
     pub fn outcome(&self, index: u64) -> Option<Outcome> {
         let kept = self.0.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = kept.binary_search_by_key(&index, |outcome| outcome.index).ok()?;
-        Some(kept[place].clone())
+        let position = kept.binary_search_by_key(&index, |outcome| outcome.index).ok()?;
+        Some(kept[position].clone())
     }
 }
 
-impl Drop for Awaiting {
+impl Drop for OutcomeGuard {
     fn drop(&mut self) {
         let mut kept = self.0.awaited.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
         if self.0.awaited.waiting.fetch_sub(1, Ordering::SeqCst) == 1 {
@@ -203,7 +207,7 @@ impl Drop for Awaiting {
 }
 
 #[derive(Debug)]
-pub struct Machine {
+pub struct StateMachine {
     state: State,
     last: Option<LogId>,
     members: Members,
@@ -212,7 +216,7 @@ pub struct Machine {
     published: Arc<Published>,
 }
 
-/// A view of the state that later entries do not change.
+/// A snapshot builder, holding a copy of the state that later entries do not change.
 #[derive(Debug)]
 pub struct Builder {
     state: State,
@@ -220,21 +224,21 @@ pub struct Builder {
     snapshots: Arc<Snapshots>,
 }
 
-impl Machine {
-    /// Starts with the newest snapshot. The log behind it is applied by openraft.
-    pub fn open(snapshots: Arc<Snapshots>, published: Arc<Published>) -> Result<Machine, StoreError> {
+impl StateMachine {
+    /// Loads the newest snapshot. openraft applies the log entries after it.
+    pub fn open(snapshots: Arc<Snapshots>, published: Arc<Published>) -> Result<StateMachine, StoreError> {
         let (state, meta) = match snapshots.latest()? {
             Some(file) => (file.state()?, file.meta),
             None => (State::default(), Meta::default()),
         };
         let Meta { last, members, members_at } = meta;
-        let mut machine = Machine { state, last, members, members_at, snapshots, published };
+        let mut machine = StateMachine { state, last, members, members_at, snapshots, published };
         machine.enter_era();
         machine.publish(std::iter::empty());
         Ok(machine)
     }
 
-    /// The last entry that is applied.
+    /// Returns the last applied entry.
     pub fn last(&self) -> Option<LogId> {
         self.last
     }
@@ -248,24 +252,24 @@ impl Machine {
         self.enter_era();
         match payload {
             EntryPayload::Blank => Ok(Answer(None)),
-            EntryPayload::Normal(Proposal(octets)) => {
-                // An entry that this version cannot read must not be skipped: the states would differ from here on.
-                let command = Command::decode(octets.as_bytes()).map_err(|error| {
-                    self.outgrown(format!("entry {id} of the log cannot be read: {error}"))
-                })?;
-                // Membership is Raft's, so `State` cannot know.
+            EntryPayload::Normal(Proposal(bytes)) => {
+                // An entry that this version cannot decode must not be skipped, or the replicas would diverge.
+                let command = Command::decode(bytes.as_bytes())
+                    .map_err(|error| self.fail_too_old(format!("cannot decode log entry {id}: {error}")))?;
+                // Checked here because `State` does not track Raft's membership.
                 let voters = self.members_at.map(LogId::voters_at);
                 let apply = || match &command {
-                    Command::Assign(assign) if assign.is_by_other_voters(voters) => {
+                    Command::Assign(assign) if assign.has_stale_voters(voters) => {
                         self.state.refuse(id.index, Refusal::VotersChanged)
                     }
                     command => self.state.apply(id.index, command),
                 };
-                let outcome = catch_unwind(AssertUnwindSafe(apply))
-                    .map_err(|_| io::Error::other(format!("entry {id} broke an invariant of the state")))?;
+                let outcome = catch_unwind(AssertUnwindSafe(apply)).map_err(|_| {
+                    io::Error::other(format!("entry {id} violated an invariant of the state"))
+                })?;
                 match self.state.cluster() {
-                    Some(cluster) if cluster.version > speaks() => {
-                        Err(self.outgrown(not_spoken(cluster.version)))
+                    Some(cluster) if cluster.version > supported_version() => {
+                        Err(self.fail_too_old(unsupported_version_message(cluster.version)))
                     }
                     _ => Ok(Answer(Some(outcome))),
                 }
@@ -278,8 +282,8 @@ impl Machine {
         }
     }
 
-    /// Applies the discontinuity if the last entry is of a new era. A snapshot of an older release has no era, so all of its SAs
-    /// count as stale.
+    /// Applies the discontinuity if the last entry is in a new era. A snapshot from an older release has no era, so all
+    /// of its SAs count as stale.
     fn enter_era(&mut self) {
         let era = self.last.map_or(0, |last| era(last.term));
         if self.state.enter_era(era) {
@@ -287,7 +291,8 @@ impl Machine {
         }
     }
 
-    /// Whether this process started in an earlier era than the state's. A snapshot may come from a history that never knew it.
+    /// Returns whether this process started in an earlier era than the state's. A snapshot may come from a history that
+    /// does not contain the process.
     fn is_superseded(&self) -> bool {
         let (before, stale) = (self.published.state(), self.state.stale());
         let started = |process| before.members().iter().any(|member| member.incarnation == process);
@@ -295,9 +300,9 @@ impl Machine {
         process.is_some_and(|&process| stale.has_process(process) || started(process))
     }
 
-    fn outgrown(&self, why: String) -> io::Error {
-        let error = StoreError::Outgrown { why };
-        self.published.outgrow(&error);
+    fn fail_too_old(&self, why: String) -> io::Error {
+        let error = StoreError::SoftwareTooOld { why };
+        self.published.set_too_old(&error);
         error.into()
     }
 
@@ -310,14 +315,14 @@ impl Machine {
             if applied.touches_members() {
                 self.published.members.send_replace(());
             }
-            // An error means that nobody listens.
+            // Sending fails only if there is no subscriber.
             drop(self.published.applied.send(applied));
         }
         self.published.reached.send_replace(self.last.map_or(0, |last| last.index));
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotFile;
     type SnapshotBuilder = Builder;
 
@@ -337,7 +342,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let applied = item.and_then(|(entry, responder)| {
                 let id = log_id(&entry.log_id);
                 let answer = self.apply_one(id, entry.payload)?;
-                self.published.pass(id.index, &self.state);
+                self.published.notify_state_waiters(id.index, &self.state);
                 Ok((answer, responder))
             });
             match applied {
@@ -349,7 +354,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
         }
         self.published.keep_awaited(answers.iter().filter_map(|(answer, _)| answer.0.as_ref()));
-        self.publish(answers.iter().filter_map(|(answer, _)| news(answer.0.as_ref()?)));
+        self.publish(answers.iter().filter_map(|(answer, _)| notification(answer.0.as_ref()?)));
         for (answer, responder) in answers {
             if let Some(responder) = responder {
                 responder.send(answer);
@@ -373,21 +378,21 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<(), io::Error> {
         let meta = meta(or);
         if meta != snapshot.meta {
-            return Err(io::Error::other("the snapshot is of another log id than it was announced for"));
+            return Err(io::Error::other("the snapshot's metadata differs from the announced metadata"));
         }
         let snapshots = self.snapshots.clone();
-        let take = move || {
+        let install = move || {
             let state = snapshot.state()?;
             snapshots.adopt(&snapshot)?;
             Ok::<_, io::Error>(state)
         };
-        self.state = aside(take).await.map_err(io::Error::other)??;
+        self.state = run_blocking(install).await.map_err(io::Error::other)??;
         self.last = meta.last;
         self.members = meta.members;
         self.members_at = meta.members_at;
         self.enter_era();
         let index = self.last.map_or(0, |last| last.index);
-        tracing::info!(index, "the state is taken over from a snapshot");
+        tracing::info!(index, "installed a snapshot");
         self.publish(std::iter::once(Applied::Snapshot { index }));
         Ok(())
     }
@@ -404,12 +409,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<OrSnapshot, io::Error> {
         let (state, meta, snapshots) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
         let write = move || snapshots.create(meta, |out| state.encode_snapshot(out));
-        let file = aside(write).await.map_err(io::Error::other)??;
+        let file = run_blocking(write).await.map_err(io::Error::other)??;
         Ok(Snapshot { meta: or_meta(&file.meta).map_err(io::Error::other)?, snapshot: file })
     }
 }
 
-fn news(outcome: &Outcome) -> Option<Applied> {
+fn notification(outcome: &Outcome) -> Option<Applied> {
     let touched = outcome.result.is_ok() && !outcome.touched.is_empty();
     touched.then(|| Applied::Command { index: outcome.index, touched: outcome.touched.as_slice().into() })
 }
@@ -432,7 +437,7 @@ mod tests {
 
     fn takeover(voters: Option<VotersAt>) -> Command {
         let from = Owner { node: NodeId(1), incarnation: RUN };
-        let promisers = vec![(NodeId(2), RUN)];
+        let granters = vec![(NodeId(2), RUN)];
         Command::Assign(Assign {
             segments: vec![(Segment(7), Epoch(1))],
             to: NodeId(2),
@@ -440,15 +445,15 @@ mod tests {
             standby: None,
             cause: Cause::NodeSilent,
             at: Millis(1),
-            takeover: Some(Takeover { from, standing: 0, promisers, voters, silent_ms: 1 }),
+            takeover: Some(Takeover { from, fence_generation: 0, granters, voters, silent_ms: 1 }),
         })
     }
 
-    /// Without a cluster the state refuses everything, for its own reason: so it was asked.
+    /// Without a cluster, `State` refuses everything with `NoCluster`, which shows that the command reached it.
     #[test]
-    fn promises_count_only_by_the_voters_of_their_place_in_the_log() {
+    fn fence_grants_must_match_current_voters() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
         let identity = Identity {
             cluster: ClusterId([1; 16]),
             cluster_name: "c1".into(),
@@ -456,9 +461,9 @@ mod tests {
             me: Peer::default(),
             phase: Phase::Founding,
         };
-        let vault = Arc::new(held.bind(&identity).unwrap());
-        let snapshots = Snapshots::open(&held.file("snapshots"), &identity, vault).unwrap();
-        let mut machine = Machine::open(Arc::new(snapshots), Published::new()).unwrap();
+        let keyring = Arc::new(data_dir.bind(&identity).unwrap());
+        let snapshots = Snapshots::open(&data_dir.file("snapshots"), &identity, keyring).unwrap();
+        let mut machine = StateMachine::open(Arc::new(snapshots), Published::new()).unwrap();
 
         let id = |index: u64| LogId { term: 2, node: 1, index };
         let voters = |ids: &[u64]| {

@@ -1,10 +1,10 @@
-//! openraft 0.10.0-alpha.37, and nothing else: its type configuration, its settings, and the translation between
-//! its types and ours. No other file of the workspace names openraft.
+//! The adapter for openraft 0.10.0-alpha.37: its type configuration, its settings, and conversions to and from this
+//! crate's types. No other module of the workspace refers to openraft.
 //!
 //! ```text
-//!   handle ──> node ──> openraft ──┬── log       RaftLogStorage    ──> store::LogStore
-//!                                  ├── machine   RaftStateMachine  ──> state::State, store::snapshot
-//!                                  └── network   RaftNetworkV2     ──> links::Links
+//!   cluster ──> node ──> openraft ──┬── log       RaftLogStorage    ──> store::LogStore
+//!                                   ├── machine   RaftStateMachine  ──> state::State, store::snapshot
+//!                                   └── network   RaftNetworkV2     ──> transport::Links
 //! ```
 
 mod campaign_holdoff;
@@ -21,8 +21,8 @@ mod tests;
 #[cfg(test)]
 mod unknown_entry;
 
-pub use machine::{Applied, Machine, Published};
-pub use node::{Membership, Node};
+pub use machine::{Applied, Published, StateMachine};
+pub use node::{MembershipWatch, RaftNode};
 
 use log::Log;
 use network::Network;
@@ -39,7 +39,9 @@ use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use crate::state::{NodeId, Outcome};
 use crate::store::{self, Entry, LogId, Members, Payload, Peer, Vote};
 use crate::timing::Timing;
-use crate::transport::{Append, Appended, Ballot, BallotAnswer, Reply, Request, TransferLeader, Transferred};
+use crate::transport::{
+    Append, Appended, Reply, Request, RequestVote, RequestVoteReply, TransferLeader, Transferred,
+};
 
 openraft::declare_raft_types!(
     pub TypeConfig:
@@ -49,7 +51,7 @@ openraft::declare_raft_types!(
         Node = Peer,
 );
 
-pub type Raft = openraft::Raft<TypeConfig, Machine>;
+pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 pub type OrLogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub type OrVote = openraft::type_config::alias::VoteOf<TypeConfig>;
@@ -59,23 +61,23 @@ pub type OrMembership = openraft::Membership<u64, Peer>;
 pub type OrStoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub type OrSnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
-/// Entries that stay in the log behind a snapshot: a follower that was away for less needs no snapshot, and openraft
-/// issue 2116 (a purge that overtakes the apply) stays out of reach.
-fn kept_behind_snapshot() -> u64 {
+/// Returns the number of snapshotted entries that stay in the log. A follower that lags by less needs no snapshot, and
+/// a purge cannot overtake the apply (openraft issue 2116).
+fn retained_entries() -> u64 {
     if ipsec::tiny::is_on() { 100 } else { 50_000 }
 }
 
-/// An encoded command. Its octets hold keys: they are wiped when the last holder lets go, and never shown.
+/// An encoded command. It contains keys, so it is wiped when the last reference is dropped and is never printed.
 #[derive(Clone, PartialEq)]
 pub struct Proposal(pub Arc<Secret>);
 
-/// What came of an entry: `None` for those that are not commands.
+/// The outcome of an entry; `None` for entries that are not commands.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer(pub Option<Outcome>);
 
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Proposal({} octets)", self.0.len())
+        write!(f, "Proposal({} bytes)", self.0.len())
     }
 }
 
@@ -85,7 +87,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The settings of DESIGN 8.
+/// Returns openraft's settings for a timing profile.
 pub fn config(cluster: &str, timing: &Timing, may_campaign: bool) -> Result<Arc<Config>, String> {
     let millis = |duration: std::time::Duration| duration.as_millis() as u64;
     let config = Config {
@@ -94,13 +96,14 @@ pub fn config(cluster: &str, timing: &Timing, may_campaign: bool) -> Result<Arc<
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),
-        quorum_loss_probe_interval: (!Mutant::NeverAside.lives()).then(|| millis(timing.quorum_loss_probe())),
+        quorum_loss_probe_interval: (!Mutant::NeverAside.is_injected())
+            .then(|| millis(timing.quorum_loss_probe())),
         enable_leader_restore: Some(false),
         // A restored follower catches up like any other; `continuity` keeps it from voting on its shorter log.
         allow_log_reversion: Some(true),
         enable_elect: may_campaign,
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: kept_behind_snapshot(),
+        max_in_snapshot_log_to_keep: retained_entries(),
         removed_leader_step_down: StepDownPolicy::After(millis(timing.election_min)),
         ..Config::default()
     };
@@ -136,7 +139,7 @@ pub fn entry(entry: OrEntry) -> Entry {
     Entry { id: log_id(&entry.log_id), payload }
 }
 
-/// `Err`: members that do not fit together, such as a voter that is no member.
+/// Converts an entry. Fails if its membership is inconsistent, for example with a voter that is not a member.
 pub fn or_entry(entry: Entry) -> Result<OrEntry, String> {
     let payload = match entry.payload {
         Payload::Blank => EntryPayload::Blank,
@@ -178,9 +181,9 @@ fn or_meta(meta: &store::snapshot::Meta) -> Result<OrSnapshotMeta, String> {
     })
 }
 
-/// Answers a request of another node.
+/// Serves a Raft request from another node.
 pub async fn serve(raft: &Raft, request: Request) -> Result<Reply, String> {
-    fn shown<E: fmt::Display>(error: E) -> String {
+    fn to_text<E: fmt::Display>(error: E) -> String {
         error.to_string()
     }
     match request {
@@ -192,11 +195,13 @@ pub async fn serve(raft: &Raft, request: Request) -> Result<Reply, String> {
                 entries,
                 leader_commit: append.committed.map(or_log_id),
             };
-            Ok(Reply::Append(appended(raft.append_entries(request).await.map_err(shown)?)))
+            Ok(Reply::Append(appended(raft.append_entries(request).await.map_err(to_text)?)))
         }
-        Request::Vote(ballot) => Ok(Reply::Vote(answer(raft.vote(or_ballot(ballot)).await.map_err(shown)?))),
-        Request::PreVote(ballot) => {
-            Ok(Reply::Vote(answer(raft.pre_vote(or_ballot(ballot)).await.map_err(shown)?)))
+        Request::Vote(vote_request) => {
+            Ok(Reply::Vote(vote_reply(raft.vote(or_request_vote(vote_request)).await.map_err(to_text)?)))
+        }
+        Request::PreVote(vote_request) => {
+            Ok(Reply::Vote(vote_reply(raft.pre_vote(or_request_vote(vote_request)).await.map_err(to_text)?)))
         }
         Request::TransferLeader(transfer) => {
             let request = openraft::raft::TransferLeaderRequest::new(
@@ -204,10 +209,10 @@ pub async fn serve(raft: &Raft, request: Request) -> Result<Reply, String> {
                 transfer.to.0,
                 transfer.last.map(or_log_id),
             );
-            let reply = raft.handle_transfer_leader(request).await.map_err(shown)?;
+            let reply = raft.handle_transfer_leader(request).await.map_err(to_text)?;
             Ok(Reply::TransferLeader(transferred(reply)))
         }
-        Request::Propose(_) | Request::Barrier | Request::Digest(_) => Err("not a request to Raft".into()),
+        Request::Propose(_) | Request::Barrier | Request::Digest(_) => Err("not a Raft request".into()),
     }
 }
 
@@ -241,8 +246,8 @@ fn append(request: openraft::raft::AppendEntriesRequest<TypeConfig>) -> Append {
     }
 }
 
-fn ballot(request: &openraft::raft::VoteRequest<TypeConfig>) -> Ballot {
-    Ballot {
+fn request_vote(request: &openraft::raft::VoteRequest<TypeConfig>) -> RequestVote {
+    RequestVote {
         vote: vote(&request.vote),
         last: request.last_log_id.as_ref().map(log_id),
         transfer: request.leadership_transfer,
@@ -250,14 +255,15 @@ fn ballot(request: &openraft::raft::VoteRequest<TypeConfig>) -> Ballot {
     }
 }
 
-fn or_ballot(ballot: Ballot) -> openraft::raft::VoteRequest<TypeConfig> {
-    let mut request = openraft::raft::VoteRequest::new(or_vote(ballot.vote), ballot.last.map(or_log_id));
-    request.leadership_transfer = ballot.transfer;
+fn or_request_vote(vote_request: RequestVote) -> openraft::raft::VoteRequest<TypeConfig> {
+    let mut request =
+        openraft::raft::VoteRequest::new(or_vote(vote_request.vote), vote_request.last.map(or_log_id));
+    request.leadership_transfer = vote_request.transfer;
     request
 }
 
-fn answer(reply: openraft::raft::VoteResponse<TypeConfig>) -> BallotAnswer {
-    BallotAnswer {
+fn vote_reply(reply: openraft::raft::VoteResponse<TypeConfig>) -> RequestVoteReply {
+    RequestVoteReply {
         vote: vote(&reply.vote),
         granted: reply.vote_granted,
         last: reply.last_log_id.as_ref().map(log_id),
@@ -265,7 +271,7 @@ fn answer(reply: openraft::raft::VoteResponse<TypeConfig>) -> BallotAnswer {
     }
 }
 
-fn or_answer(answer: BallotAnswer) -> openraft::raft::VoteResponse<TypeConfig> {
+fn or_vote_reply(answer: RequestVoteReply) -> openraft::raft::VoteResponse<TypeConfig> {
     openraft::raft::VoteResponse::new(or_vote(answer.vote), answer.last.map(or_log_id), answer.granted)
 }
 

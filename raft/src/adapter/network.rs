@@ -1,4 +1,5 @@
-//! `RaftNetworkV2` on `Links`. Pre-vote is passed on like a vote: openraft's default would grant it unasked.
+//! `RaftNetworkV2` on `Links`. Pre-votes are sent like votes, because openraft's default grants them without asking the
+//! peer.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -14,9 +15,10 @@ use openraft::raft::{
 };
 use openraft::{AnyError, OptionalSend};
 
-use super::guard::Guard;
+use super::guard::ContinuityGuard;
 use super::{
-    OrVote, TypeConfig, append, ballot, or_answer, or_appended, or_transferred, or_vote, transfer, vote,
+    OrVote, TypeConfig, append, or_appended, or_transferred, or_vote, or_vote_reply, request_vote, transfer,
+    vote,
 };
 use crate::continuity::NOT_VERIFIED;
 use crate::state::NodeId;
@@ -28,49 +30,61 @@ type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotF
 
 pub struct Network {
     links: Arc<dyn Links>,
-    guard: Arc<Guard>,
-    /// How long entries may take: a slow disk at the other end is no failure, and a dead connection ends by itself.
-    append_within: Duration,
+    guard: Arc<ContinuityGuard>,
+    /// The timeout for appends. It is generous, because a slow remote disk is not a failure and a dead connection has
+    /// its own timeout.
+    append_timeout: Duration,
 }
 
-/// The way to one node.
-pub struct Way {
+/// openraft's client for one node and lane.
+pub struct PeerClient {
     links: Arc<dyn Links>,
-    guard: Arc<Guard>,
+    guard: Arc<ContinuityGuard>,
     to: NodeId,
     peer: Peer,
     lane: Lane,
-    append_within: Duration,
+    append_timeout: Duration,
 }
 
 impl Network {
-    pub(super) fn new(links: Arc<dyn Links>, guard: Arc<Guard>, append_within: Duration) -> Network {
-        Network { links, guard, append_within }
+    pub(super) fn new(
+        links: Arc<dyn Links>,
+        guard: Arc<ContinuityGuard>,
+        append_timeout: Duration,
+    ) -> Network {
+        Network { links, guard, append_timeout }
     }
 
-    fn way(&self, to: u64, peer: &Peer, lane: Lane) -> Way {
-        let (guard, append_within) = (self.guard.clone(), self.append_within);
-        Way { links: self.links.clone(), guard, to: NodeId(to), peer: peer.clone(), lane, append_within }
+    fn client(&self, to: u64, peer: &Peer, lane: Lane) -> PeerClient {
+        let (guard, append_timeout) = (self.guard.clone(), self.append_timeout);
+        PeerClient {
+            links: self.links.clone(),
+            guard,
+            to: NodeId(to),
+            peer: peer.clone(),
+            lane,
+            append_timeout,
+        }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Way;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Peer) -> Way {
-        self.way(target, node, Lane::Append)
+    async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        self.client(target, node, Lane::Append)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> Way {
-        self.way(target, node, Lane::Urgent)
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        self.client(target, node, Lane::Urgent)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> Way {
-        self.way(target, node, Lane::Snapshot)
+    async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        self.client(target, node, Lane::Snapshot)
     }
 }
 
-impl Way {
+impl PeerClient {
     fn link(&self, lane: Lane) -> Result<Arc<dyn Link>, LinkError> {
         self.links
             .link(self.to, &self.peer, lane)
@@ -81,17 +95,17 @@ impl Way {
         &self,
         lane: Lane,
         request: Request,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Reply, RPCError<TypeConfig>> {
-        let call = async { self.link(lane)?.call(request, within).await };
-        match tokio::time::timeout(within, call).await {
+        let call = async { self.link(lane)?.call(request, timeout).await };
+        match tokio::time::timeout(timeout, call).await {
             Ok(outcome) => outcome.map_err(rpc_error),
             Err(_) => Err(rpc_error(LinkError::TimedOut)),
         }
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Way {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -99,13 +113,14 @@ impl RaftNetworkV2<TypeConfig> for Way {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // openraft allows for one heartbeat, which a flush at the other end may well take.
-        let within = if self.lane == Lane::Append { self.append_within } else { option.hard_ttl() };
+        // openraft allows only one heartbeat interval, which a remote flush may exceed.
+        let timeout = if self.lane == Lane::Append { self.append_timeout } else { option.hard_ttl() };
         let append = Append { proof: Some(self.guard.proof(vote(&request.vote))), ..append(request) };
-        let within = within + crate::timing::transfer_time(append.entries.iter().map(|it| it.weight()).sum());
-        match self.call(self.lane, Request::Append(append), within).await? {
+        let timeout =
+            timeout + crate::timing::transfer_time(append.entries.iter().map(|it| it.weight()).sum());
+        match self.call(self.lane, Request::Append(append), timeout).await? {
             Reply::Append(reply) => Ok(or_appended(reply)),
-            _ => Err(wrong_answer()),
+            _ => Err(wrong_response()),
         }
     }
 
@@ -114,12 +129,12 @@ impl RaftNetworkV2<TypeConfig> for Way {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        if !self.guard.continuity.may_request_vote(&ballot(&request)) {
+        if !self.guard.continuity.may_request_vote(&request_vote(&request)) {
             return Err(not_a_candidate());
         }
-        match self.call(Lane::Urgent, Request::Vote(ballot(&request)), option.hard_ttl()).await? {
-            Reply::Vote(answer) => Ok(or_answer(answer)),
-            _ => Err(wrong_answer()),
+        match self.call(Lane::Urgent, Request::Vote(request_vote(&request)), option.hard_ttl()).await? {
+            Reply::Vote(answer) => Ok(or_vote_reply(answer)),
+            _ => Err(wrong_response()),
         }
     }
 
@@ -131,12 +146,12 @@ impl RaftNetworkV2<TypeConfig> for Way {
         if !self.guard.continuity.may_campaign() {
             return Err(not_a_candidate());
         }
-        if Mutant::NoPreVote.lives() {
+        if Mutant::NoPreVote.is_injected() {
             return Ok(VoteResponse::new(request.vote, request.last_log_id, true));
         }
-        match self.call(Lane::Urgent, Request::PreVote(ballot(&request)), option.hard_ttl()).await? {
-            Reply::Vote(answer) => Ok(or_answer(answer)),
-            _ => Err(wrong_answer()),
+        match self.call(Lane::Urgent, Request::PreVote(request_vote(&request)), option.hard_ttl()).await? {
+            Reply::Vote(answer) => Ok(or_vote_reply(answer)),
+            _ => Err(wrong_response()),
         }
     }
 
@@ -164,7 +179,7 @@ impl RaftNetworkV2<TypeConfig> for Way {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         match self.call(Lane::Urgent, Request::TransferLeader(transfer(&request)), option.hard_ttl()).await? {
             Reply::TransferLeader(reply) => Ok(or_transferred(reply)),
-            _ => Err(wrong_answer()),
+            _ => Err(wrong_response()),
         }
     }
 }
@@ -172,9 +187,9 @@ impl RaftNetworkV2<TypeConfig> for Way {
 fn rpc_error(error: LinkError) -> RPCError<TypeConfig> {
     match error {
         LinkError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
-        // It goes on refusing for some heartbeats at least: back off.
+        // The peer will keep refusing for at least a few heartbeats, so back off.
         LinkError::Failed(ref why) if why == NOT_VERIFIED => RPCError::Unreachable(Unreachable::new(&error)),
-        // A call that timed out is a connection that failed: openraft tries again at once.
+        // Treat a timeout as a failed connection, so that openraft retries immediately.
         LinkError::Failed(_) | LinkError::TimedOut => RPCError::Network(NetworkError::new(&error)),
     }
 }
@@ -190,6 +205,6 @@ fn not_a_candidate() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error("this node's log is not verified")))
 }
 
-fn wrong_answer() -> RPCError<TypeConfig> {
-    RPCError::Network(NetworkError::new(&AnyError::error("the answer is to another question")))
+fn wrong_response() -> RPCError<TypeConfig> {
+    RPCError::Network(NetworkError::new(&AnyError::error("the response does not match the request")))
 }

@@ -1,6 +1,6 @@
-//! One running openraft, told in our own words.
+//! A running openraft instance, wrapped in this crate's types.
 //!
-//! Most of its futures are boxed: openraft is then compiled here, and not once more in each program that waits for one.
+//! Most futures are boxed, so that openraft is compiled once here instead of in every crate that awaits them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use openraft::storage::Snapshot;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{ChangeMembers, Instant, ServerState};
 
-use super::campaign_holdoff::Courtesy;
-use super::guard::Guard;
+use super::campaign_holdoff::CampaignHoldoff;
+use super::guard::ContinuityGuard;
 use super::{
-    Answer, Log, Machine, Network, Proposal, Raft, TypeConfig, config, log_id, or_log_id, or_meta, or_vote,
-    vote,
+    Answer, Log, Network, Proposal, Raft, StateMachine, TypeConfig, config, log_id, or_log_id, or_meta,
+    or_vote, vote,
 };
 use crate::continuity::Continuity;
 use crate::state::NodeId;
@@ -27,33 +27,33 @@ use crate::store::snapshot::SnapshotFile;
 use crate::store::{LogId, LogStore, Peer, Vote};
 use crate::timing::Timing;
 use crate::transport::{Links, Reply, Request};
-use crate::types::{Ballots, ProposeError, RaftStatus, Role, Step};
+use crate::types::{MembershipChange, ProposeError, RaftMembership, RaftStatus, Role};
 
-pub struct Node {
+pub struct RaftNode {
     pub(super) raft: Raft,
-    courtesy: Courtesy,
-    guard: Arc<Guard>,
+    holdoff: CampaignHoldoff,
+    guard: Arc<ContinuityGuard>,
 }
 
-impl Node {
+impl RaftNode {
     pub(crate) fn start(
         identity: &Identity,
         timing: &Timing,
         links: Arc<dyn Links>,
         log: Arc<dyn LogStore>,
-        machine: Machine,
+        machine: StateMachine,
         continuity: Arc<Continuity>,
-    ) -> BoxFuture<'static, Result<Node, String>> {
+    ) -> BoxFuture<'static, Result<RaftNode, String>> {
         let (node, config) =
             (identity.node.0, config(&identity.cluster_name, timing, continuity.may_campaign()));
-        let guard = Guard::new(continuity);
+        let guard = ContinuityGuard::new(continuity);
         let network = Network::new(links, guard.clone(), timing.proposal);
-        let courtesy = Courtesy::new(timing.heartbeat);
+        let holdoff = CampaignHoldoff::new(timing.heartbeat);
         Box::pin(async move {
             let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
             let raft = raft.map_err(|error| error.to_string())?;
             guard.metrics.get_or_init(|| raft.metrics());
-            Ok(Node { raft, courtesy, guard })
+            Ok(RaftNode { raft, holdoff, guard })
         })
     }
 
@@ -61,7 +61,7 @@ impl Node {
         &self.guard.continuity
     }
 
-    /// Starts the election timer of a node that began with an unverified log, once it may campaign.
+    /// Enables the election timer of a node that started with an unverified log, once it may campaign.
     pub fn allow_elections(&self) {
         if self.continuity().may_campaign() {
             self.raft.runtime_config().elect(true);
@@ -71,7 +71,7 @@ impl Node {
     /// Campaigns in the term after `term`, without a pre-vote.
     pub fn campaign_after(&self, term: u64) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            // openraft has no call that raises its term, so it is asked for a vote in the name of a node that does not exist.
+            // openraft has no call to raise its term, so request a vote on behalf of a nonexistent node.
             let vote = or_vote(Vote { term, node: 0, committed: false });
             let request = openraft::raft::VoteRequest::new(vote, self.continuity().last().map(or_log_id));
             if !self.raft.vote(request).await.map_err(|error| error.to_string())?.vote_granted {
@@ -81,7 +81,7 @@ impl Node {
         })
     }
 
-    /// Writes the first entry of a cluster, unless it is there already.
+    /// Writes the first entry of a cluster, unless it already exists.
     pub fn initialize(&self, members: BTreeMap<NodeId, Peer>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let members: BTreeMap<u64, Peer> = members.into_iter().map(|(id, peer)| (id.0, peer)).collect();
@@ -92,7 +92,7 @@ impl Node {
         })
     }
 
-    /// Campaigns at once when nobody else could: there is no other leader to wait for.
+    /// Campaigns immediately if this node is the only voter, since there is no other leader to wait for.
     pub async fn campaign_if_alone(&self) -> Result<(), String> {
         let status = self.status();
         if status.voters == [status.node] && self.continuity().may_campaign() {
@@ -102,15 +102,15 @@ impl Node {
     }
 
     pub async fn campaign(&self) -> Result<(), String> {
-        if !self.courtesy.allows_campaign() || !self.continuity().may_campaign() {
+        if !self.holdoff.allows_campaign() || !self.continuity().may_campaign() {
             return Ok(());
         }
         self.raft.trigger().elect(true).await.map_err(|error| error.to_string())
     }
 
-    /// Acts on the hand-over that a leader which is gone could not send. Votes are granted by the rules of Raft all the
-    /// same; only the lease of the leader, which nobody reads by, is passed over.
-    pub fn succeed(&self, leader: NodeId) -> BoxFuture<'_, Result<(), String>> {
+    /// Acts as if the failed `leader` had transferred leadership to this node. Votes still follow Raft's rules; only
+    /// the leader's lease, on which no reads depend, is ignored.
+    pub fn replace_leader(&self, leader: NodeId) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let (me, vote) = {
                 let metrics = self.raft.metrics();
@@ -121,7 +121,7 @@ impl Node {
                 return Err("this node's log is not verified".into());
             }
             if vote.leader_id.node_id != leader.0 {
-                return Err(format!("node {leader} does not lead any more"));
+                return Err(format!("node {leader} is no longer the leader"));
             }
             let request = openraft::raft::TransferLeaderRequest::new(vote, me, None);
             let answer =
@@ -136,38 +136,38 @@ impl Node {
         })
     }
 
-    /// Writes an entry without meaning; its index once it is applied.
+    /// Writes a no-op entry and returns its index once it is applied.
     pub async fn write_blank(&self) -> Result<u64, ProposeError> {
         self.raft.write_blank().await.map(|written| written.log_id.index).map_err(propose_error)
     }
 
-    /// Who votes, who listens, who leads, as that changes.
-    pub fn membership_changes(&self) -> Membership {
-        Membership { metrics: self.raft.server_metrics() }
+    /// Returns a watch on the voters, the learners and the leader.
+    pub fn membership_changes(&self) -> MembershipWatch {
+        MembershipWatch { metrics: self.raft.server_metrics() }
     }
 
-    /// What waits to try `node` again does it now. It is no matter when Raft has stopped.
-    pub async fn reachable_again(&self, node: NodeId) {
+    /// Ends the replication backoff for `node`. Does nothing if Raft has stopped.
+    pub async fn reset_backoff(&self, node: NodeId) {
         let _ = self.raft.trigger().reset_backoff([node.0]).await;
     }
 
-    pub fn recovered(&self, within: Option<Duration>) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move { self.raft.wait_for_recovery(within).await.map(drop).map_err(wait_error) })
+    pub fn recovered(&self, timeout: Option<Duration>) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move { self.raft.wait_for_recovery(timeout).await.map(drop).map_err(wait_error) })
     }
 
-    /// Raft's own membership.
-    pub fn ballots(&self) -> Ballots {
+    /// Returns Raft's own membership.
+    pub fn membership(&self) -> RaftMembership {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let set = |ids: &BTreeSet<u64>| ids.iter().copied().map(NodeId).collect();
-        Ballots {
+        RaftMembership {
             voters: membership.get_joint_config().iter().map(set).collect(),
             nodes: membership.nodes().map(|(id, peer)| (NodeId(*id), peer.clone())).collect(),
         }
     }
 
-    /// For a leader: up to where each of the others has the log.
+    /// On the leader, returns the last replicated index of each other node.
     pub fn matched(&self) -> BTreeMap<NodeId, Option<u64>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -175,25 +175,34 @@ impl Node {
         replication.map(|(id, log)| (NodeId(*id), log.as_ref().map(|log| log.index))).collect()
     }
 
-    /// A change of voters is two entries; when this is cut off between them, the next one finishes it.
-    pub fn change_votes(&self, step: Step, within: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
+    /// Applies a membership change. A change of voters takes two entries; if it is interrupted between them, the next
+    /// call completes it.
+    pub fn change_membership(
+        &self,
+        step: MembershipChange,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
             let ids = |set: BTreeSet<NodeId>| set.into_iter().map(|node| node.0).collect();
             let (changes, retain) = match step {
-                Step::AddLearner(node, peer) => (ChangeMembers::AddNodes([(node.0, peer)].into()), true),
-                Step::SetVoters { voters, retain } => (ChangeMembers::ReplaceAllVoters(ids(voters)), retain),
-                Step::Remove(nodes) => (ChangeMembers::RemoveNodes(ids(nodes)), true),
-                Step::SetNodes(nodes) => {
+                MembershipChange::AddLearner(node, peer) => {
+                    (ChangeMembers::AddNodes([(node.0, peer)].into()), true)
+                }
+                MembershipChange::SetVoters { voters, retain } => {
+                    (ChangeMembers::ReplaceAllVoters(ids(voters)), retain)
+                }
+                MembershipChange::Remove(nodes) => (ChangeMembers::RemoveNodes(ids(nodes)), true),
+                MembershipChange::SetNodes(nodes) => {
                     let nodes = nodes.into_iter().map(|(node, peer)| (node.0, peer)).collect();
                     (ChangeMembers::SetNodes(nodes), true)
                 }
             };
             let written = self.raft.change_membership(changes, retain).await.map_err(propose_error)?;
-            // The next step is computed from what the metrics show.
-            let shown = move |metrics: &openraft::RaftMetrics<TypeConfig>| {
+            // The next change is computed from the metrics, so wait until they reflect this one.
+            let is_reflected = move |metrics: &openraft::RaftMetrics<TypeConfig>| {
                 metrics.membership_config.log_id().as_ref() >= Some(&written.log_id)
             };
-            let waited = self.raft.wait(Some(within)).metrics(shown, "the new membership").await;
+            let waited = self.raft.wait(Some(timeout)).metrics(is_reflected, "the new membership").await;
             waited.map(drop).map_err(wait_error)
         })
     }
@@ -202,25 +211,25 @@ impl Node {
         self.raft.trigger().snapshot().await.map_err(|error| ProposeError::Fatal(error.to_string()))
     }
 
-    pub fn snapshot_covers(&self, index: u64, within: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move { self.reached(within, move |status| status.snapshot >= Some(index)).await })
+    pub fn snapshot_covers(&self, index: u64, timeout: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move { self.reached(timeout, move |status| status.snapshot >= Some(index)).await })
     }
 
-    pub fn purge(&self, upto: u64, within: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
+    pub fn purge(&self, upto: u64, timeout: Duration) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
-            let asked = self.raft.trigger().purge_log(upto).await;
-            asked.map_err(|error| ProposeError::Fatal(error.to_string()))?;
-            self.reached(within, move |status| status.purged >= Some(upto)).await
+            let triggered = self.raft.trigger().purge_log(upto).await;
+            triggered.map_err(|error| ProposeError::Fatal(error.to_string()))?;
+            self.reached(timeout, move |status| status.purged >= Some(upto)).await
         })
     }
 
     async fn reached(
         &self,
-        within: Duration,
+        timeout: Duration,
         condition: impl Fn(&RaftStatus) -> bool + Send + Sync,
     ) -> Result<(), ProposeError> {
         let met = |metrics: &openraft::RaftMetrics<TypeConfig>| condition(&status(metrics));
-        let waited = self.raft.wait(Some(within)).metrics(met, "a condition on the log").await;
+        let waited = self.raft.wait(Some(timeout)).metrics(met, "a condition on the log").await;
         waited.map(drop).map_err(wait_error)
     }
 
@@ -228,14 +237,14 @@ impl Node {
         status(&self.raft.metrics().borrow_watched())
     }
 
-    /// Asks this node's leader part to let `to` lead. What becomes of it `status` tells.
+    /// Starts a leadership transfer to `to`. The result is visible in `status`.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ProposeError> {
-        let asked = self.raft.trigger().transfer_leader(to.0).await;
-        asked.map_err(|error| ProposeError::Fatal(error.to_string()))
+        let triggered = self.raft.trigger().transfer_leader(to.0).await;
+        triggered.map_err(|error| ProposeError::Fatal(error.to_string()))
     }
 
     pub fn serve(&self, request: Request) -> BoxFuture<'_, Result<Reply, String>> {
-        Box::pin(self.guard.serve(&self.raft, &self.courtesy, request))
+        Box::pin(self.guard.serve(&self.raft, &self.holdoff, request))
     }
 
     pub fn install_snapshot(&self, leader: Vote, file: SnapshotFile) -> BoxFuture<'_, Result<Vote, String>> {
@@ -255,7 +264,7 @@ impl Node {
                 return fatal.to_string();
             }
             if metrics.changed().await.is_err() {
-                return "Raft ended without a reason".into();
+                return "Raft stopped without an error".into();
             }
         }
     }
@@ -263,26 +272,26 @@ impl Node {
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.raft.shutdown().await.is_err() {
-                tracing::error!("Raft had panicked before it was stopped");
+                tracing::error!("Raft panicked before shutdown");
             }
         })
     }
 }
 
-/// A view of voters, learners and the leader that can be waited on.
-pub struct Membership {
+/// A watch on the voters, the learners and the leader.
+pub struct MembershipWatch {
     metrics: WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
 }
 
-impl Membership {
-    /// All members, with what openraft knows of each.
+impl MembershipWatch {
+    /// Returns all members with the names and addresses that openraft has for them.
     pub fn current(&mut self) -> BTreeMap<NodeId, Peer> {
         let metrics = self.metrics.borrow_and_update();
         let nodes = metrics.membership_config.membership().nodes();
         nodes.map(|(id, peer)| (NodeId(*id), peer.clone())).collect()
     }
 
-    /// False when Raft has stopped.
+    /// Waits for a change. Returns false if Raft has stopped.
     pub async fn changed(&mut self) -> bool {
         self.metrics.changed().await.is_ok()
     }
@@ -342,6 +351,6 @@ fn propose_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
 fn wait_error(error: WaitError) -> ProposeError {
     match error {
         WaitError::Timeout(..) => ProposeError::Unknown,
-        WaitError::ShuttingDown => ProposeError::Fatal("it is being stopped".into()),
+        WaitError::ShuttingDown => ProposeError::Fatal("the node is shutting down".into()),
     }
 }

@@ -1,4 +1,4 @@
-//! Three nodes in one process, linked by function calls that a test can cut: what one node alone cannot show.
+//! Tests with three nodes in one process, linked by function calls that a test can cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use crypto::Secret;
 use ipsec::types::Millis;
 
-use super::{Machine, Node, Proposal, Published};
+use super::{Proposal, Published, RaftNode, StateMachine};
 use crate::continuity::{Continuity, Origin};
 use crate::metrics::Timings;
 use crate::state::{
-    Authority, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, RotateCookieSecret, speaks,
+    Ca, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, RotateCookieSecret, supported_version,
 };
 use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
@@ -21,44 +21,44 @@ use crate::transport::{BoxFuture, Lane, Link, LinkError, Links, Reply, Request};
 use crate::types::{ProposeError, Role};
 
 const ALL: [u64; 3] = [1, 2, 3];
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-struct Wire {
-    nodes: OnceLock<Vec<Arc<Node>>>,
+struct TestNetwork {
+    nodes: OnceLock<Vec<Arc<RaftNode>>>,
     cut: Mutex<BTreeSet<u64>>,
-    /// What it says arrives, and nothing arrives there.
-    deaf: OnceLock<u64>,
+    /// A node that can send but receives nothing.
+    send_only: OnceLock<u64>,
 }
 
-/// What node `from` sees of the wire.
-struct Port {
-    wire: Arc<Wire>,
+/// The links of node `from`.
+struct TestLinks {
+    wire: Arc<TestNetwork>,
     from: u64,
 }
 
-struct Cable {
-    wire: Arc<Wire>,
+struct TestLink {
+    wire: Arc<TestNetwork>,
     from: u64,
     to: u64,
 }
 
-impl Wire {
+impl TestNetwork {
     fn passes(&self, from: u64, to: u64) -> bool {
         let cut = self.cut.lock().unwrap();
-        !cut.contains(&from) && !cut.contains(&to) && self.deaf.get() != Some(&to)
+        !cut.contains(&from) && !cut.contains(&to) && self.send_only.get() != Some(&to)
     }
 }
 
-impl Links for Port {
+impl Links for TestLinks {
     fn link(&self, to: NodeId, _: &Peer, _: Lane) -> Option<Arc<dyn Link>> {
-        let cable = Cable { wire: self.wire.clone(), from: self.from, to: to.0 };
-        self.wire.passes(self.from, to.0).then(|| Arc::new(cable) as Arc<dyn Link>)
+        let link = TestLink { wire: self.wire.clone(), from: self.from, to: to.0 };
+        self.wire.passes(self.from, to.0).then(|| Arc::new(link) as Arc<dyn Link>)
     }
 }
 
-impl Cable {
-    fn far_end(&self) -> Result<&Node, LinkError> {
+impl TestLink {
+    fn far_end(&self) -> Result<&RaftNode, LinkError> {
         let nodes = self.wire.nodes.get().ok_or(LinkError::Unreachable("not up yet".into()))?;
         Ok(&nodes[self.to as usize - 1])
     }
@@ -68,7 +68,7 @@ impl Cable {
     }
 }
 
-impl Link for Cable {
+impl Link for TestLink {
     fn call(&self, request: Request, _: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
         Box::pin(async move {
             let reply = self.far_end()?.serve(request).await.map_err(LinkError::Failed)?;
@@ -86,19 +86,19 @@ impl Link for Cable {
     }
 }
 
-struct Three {
-    wire: Arc<Wire>,
+struct TestCluster {
+    wire: Arc<TestNetwork>,
     published: Vec<Arc<Published>>,
     _dirs: Vec<(tempfile::TempDir, DataDir)>,
 }
 
-impl Three {
-    async fn start() -> Three {
-        let wire = Arc::new(Wire::default());
+impl TestCluster {
+    async fn start() -> TestCluster {
+        let wire = Arc::new(TestNetwork::default());
         let (mut nodes, mut published, mut dirs) = (Vec::new(), Vec::new(), Vec::new());
         for id in 1..=3 {
             let dir = tempfile::tempdir().unwrap();
-            let held = DataDir::take(dir.path(), None).unwrap();
+            let data_dir = DataDir::acquire(dir.path(), None).unwrap();
             let identity = Identity {
                 cluster: ClusterId([1; 16]),
                 cluster_name: "three".into(),
@@ -106,31 +106,36 @@ impl Three {
                 me: peer(id),
                 phase: Phase::Founding,
             };
-            let vault = Arc::new(held.bind(&identity).unwrap());
-            let log =
-                DiskLog::open(&held, &identity, vault.clone(), Arc::new(Timings::default()), Engine::Wal)
-                    .unwrap();
-            let snapshots = Snapshots::open(&held.file("snapshots"), &identity, vault).unwrap();
-            let shown = Published::new();
-            let machine = Machine::open(Arc::new(snapshots), shown.clone()).unwrap();
-            let links = Arc::new(Port { wire: wire.clone(), from: id });
+            let keyring = Arc::new(data_dir.bind(&identity).unwrap());
+            let log = DiskLog::open(
+                &data_dir,
+                &identity,
+                keyring.clone(),
+                Arc::new(Timings::default()),
+                Engine::Wal,
+            )
+            .unwrap();
+            let snapshots = Snapshots::open(&data_dir.file("snapshots"), &identity, keyring).unwrap();
+            let view = Published::new();
+            let machine = StateMachine::open(Arc::new(snapshots), view.clone()).unwrap();
+            let links = Arc::new(TestLinks { wire: wire.clone(), from: id });
             let (continuity, log) =
                 Continuity::open(None, &identity, Origin::New, Arc::new(log), None).await.unwrap();
             nodes.push(Arc::new(
-                Node::start(&identity, &timing::CI, links, log, machine, continuity).await.unwrap(),
+                RaftNode::start(&identity, &timing::CI, links, log, machine, continuity).await.unwrap(),
             ));
-            published.push(shown);
-            dirs.push((dir, held));
+            published.push(view);
+            dirs.push((dir, data_dir));
         }
         assert!(wire.nodes.set(nodes).is_ok());
-        let three = Three { wire, published, _dirs: dirs };
+        let three = TestCluster { wire, published, _dirs: dirs };
         let members: BTreeMap<u64, Peer> = (1..=3).map(|id| (id, peer(id))).collect();
         three.node(1).raft.initialize(members).await.unwrap();
         three.commit(&ALL, create()).await;
         three
     }
 
-    fn node(&self, id: u64) -> &Node {
+    fn node(&self, id: u64) -> &RaftNode {
         &self.wire.nodes.get().unwrap()[id as usize - 1]
     }
 
@@ -149,7 +154,7 @@ impl Three {
         answer.unwrap_or(Err(ProposeError::Unknown)).map(|answer| answer.0.unwrap().index)
     }
 
-    /// The one among `ids` that the others of them follow.
+    /// Waits until all of `ids` agree on a leader among them, and returns it.
     async fn leader_among(&self, ids: &[u64]) -> u64 {
         let mut found = None;
         eventually("a leader", || {
@@ -164,8 +169,8 @@ impl Three {
         found.unwrap()
     }
 
-    /// Proposes to the leader among `ids` until it is committed. On a busy machine leaders change; a command that was
-    /// committed after all is refused the second time and changes nothing.
+    /// Proposes to the leader among `ids` until the command is committed. Leaders may change on a busy machine; a
+    /// command that was in fact committed is refused the second time and changes nothing.
     async fn commit(&self, ids: &[u64], command: Command) -> u64 {
         loop {
             let leader = self.leader_among(ids).await;
@@ -179,14 +184,14 @@ impl Three {
         }
     }
 
-    async fn alike(&self) {
+    async fn converged(&self) {
         let mut states = Vec::new();
-        eventually("equally much applied", || {
-            // What openraft says of a node runs ahead of its state, or lags behind it: only a state knows its index.
-            states = self.published.iter().map(|shown| shown.state()).collect();
+        eventually("equal applied indices", || {
+            // openraft's metrics may lead or lag the state, so take the index from the state itself.
+            states = self.published.iter().map(|view| view.state()).collect();
             let applied: BTreeSet<_> = states.iter().map(|state| state.applied()).collect();
-            let told: BTreeSet<_> = (1..=3).map(|id| self.node(id).status().applied).collect();
-            applied.len() == 1 && told.len() == 1
+            let reported: BTreeSet<_> = (1..=3).map(|id| self.node(id).status().applied).collect();
+            applied.len() == 1 && reported.len() == 1
         })
         .await;
         // I10
@@ -202,9 +207,9 @@ impl Three {
 }
 
 async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < WITHIN, "{what}: not within {WITHIN:?}");
+        assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -214,16 +219,16 @@ fn peer(id: u64) -> Peer {
 }
 
 fn create() -> Command {
-    let founder_as = NewMember {
+    let founder_member = NewMember {
         name: "n1".into(),
         address: "198.18.0.11:7400".into(),
         software: "test".into(),
-        speaks: speaks(),
+        max_version: supported_version(),
     };
     let (name, id, at) = ("three".into(), ClusterId([1; 16]), Millis(1));
-    let authority = Authority { certificate: vec![1], key: Secret::from([1; 32]) };
+    let ca = Ca { certificate: vec![1], key: Secret::from([1; 32]) };
     let (founder, founder_key) = (NodeId(1), KeyHash([1; 32]));
-    Command::CreateCluster(CreateCluster { name, id, founder, founder_as, founder_key, authority, at })
+    Command::CreateCluster(CreateCluster { name, id, founder, founder_member, founder_key, ca, at })
 }
 
 fn rotate(version: u32) -> Command {
@@ -237,11 +242,11 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 #[test]
-fn a_cut_off_leader_commits_nothing_and_finds_back() {
+fn partitioned_leader_commits_nothing_and_rejoins() {
     run(async {
-        let three = Three::start().await;
+        let three = TestCluster::start().await;
         three.commit(&ALL, rotate(0)).await;
-        three.alike().await;
+        three.converged().await;
         let old = three.leader_among(&ALL).await;
 
         three.cut(old);
@@ -249,38 +254,38 @@ fn a_cut_off_leader_commits_nothing_and_finds_back() {
         assert!(matches!(outcome, Err(ProposeError::Unknown | ProposeError::NotLeader(_))), "{outcome:?}");
         let others = ALL.map(|id| if id == old { old % 3 + 1 } else { id });
         three.commit(&others, rotate(1)).await;
-        // By now its lease is over, and it says so before anything is appended.
+        // Its lease has expired by now, so it refuses before appending anything.
         let outcome = three.propose(old, rotate(2)).await;
         assert!(matches!(outcome, Err(ProposeError::NotLeader(_))), "{outcome:?}");
 
         three.heal();
         three.commit(&ALL, rotate(1)).await;
-        three.alike().await;
+        three.converged().await;
         assert_eq!(three.published[0].state().cookies().version, 2);
         three.stop().await;
     });
 }
 
-/// As long as its heartbeats come, the others elect nobody.
+/// The leader must stop its heartbeats, or the other nodes would never start an election.
 #[test]
-fn a_leader_that_hears_nobody_steps_aside() {
+fn leader_without_acknowledgements_steps_down() {
     run(async {
-        let three = Three::start().await;
+        let three = TestCluster::start().await;
         three.commit(&ALL, rotate(0)).await;
         let old = three.leader_among(&ALL).await;
-        three.wire.deaf.set(old).unwrap();
+        three.wire.send_only.set(old).unwrap();
         let others = ALL.map(|id| if id == old { old % 3 + 1 } else { id });
         three.commit(&others, rotate(1)).await;
         three.stop().await;
     });
 }
 
-/// A campaign before the lease of the leader is over changes nothing, unless in the name of a leader that is gone. How soon
-/// that is over is a figure of `cargo figures handover`.
+/// A campaign during the leader's lease has no effect, unless it replaces a failed leader. `cargo figures handover`
+/// measures how long that takes.
 #[test]
-fn a_leader_that_is_gone_is_succeeded() {
+fn failed_leader_is_replaced_during_its_lease() {
     run(async {
-        let three = Three::start().await;
+        let three = TestCluster::start().await;
         let old = three.leader_among(&ALL).await;
         three.commit(&ALL, rotate(0)).await;
         let next = old % 3 + 1;
@@ -289,43 +294,43 @@ fn a_leader_that_is_gone_is_succeeded() {
         assert_eq!(three.leader_among(&ALL).await, old);
 
         three.cut(old);
-        assert!(three.node(next).succeed(NodeId(next)).await.is_err(), "it is not the leader");
-        three.node(next).succeed(NodeId(old)).await.unwrap();
+        assert!(three.node(next).replace_leader(NodeId(next)).await.is_err(), "that node is not the leader");
+        three.node(next).replace_leader(NodeId(old)).await.unwrap();
         let others = ALL.map(|id| if id == old { next } else { id });
         let new = three.leader_among(&others).await;
         assert!(three.node(new).status().term > term);
         three.commit(&others, rotate(1)).await;
         three.heal();
-        three.alike().await;
+        three.converged().await;
         three.stop().await;
     });
 }
 
-/// Fails when `pre_vote` is left to openraft's default, which grants without asking anybody.
+/// Fails with openraft's default `pre_vote`, which grants without asking the peer.
 #[test]
-fn a_cut_off_follower_does_not_raise_the_term() {
+fn partitioned_follower_does_not_raise_term() {
     run(async {
-        let three = Three::start().await;
+        let three = TestCluster::start().await;
         let leader = three.leader_among(&ALL).await;
-        let lonely = leader % 3 + 1;
-        three.cut(lonely);
-        // What was under way arrives yet.
+        let isolated = leader % 3 + 1;
+        three.cut(isolated);
+        // Let messages in flight arrive.
         tokio::time::sleep(timing::CI.election_max).await;
-        let term = three.node(lonely).status().term;
+        let term = three.node(isolated).status().term;
         tokio::time::sleep(8 * timing::CI.election_max).await;
-        assert_eq!(three.node(lonely).status().term, term, "it voted for itself");
+        assert_eq!(three.node(isolated).status().term, term, "the isolated node voted for itself");
         three.heal();
         three.commit(&ALL, rotate(0)).await;
-        three.alike().await;
+        three.converged().await;
         three.stop().await;
     });
 }
 
 #[test]
-fn who_was_away_too_long_gets_a_snapshot() {
+fn lagging_node_catches_up_by_snapshot() {
     run(async {
-        let three = Three::start().await;
-        three.alike().await;
+        let three = TestCluster::start().await;
+        three.converged().await;
         let away = three.leader_among(&ALL).await % 3 + 1;
         let others = ALL.map(|id| if id == away { away % 3 + 1 } else { id });
         three.cut(away);
@@ -336,12 +341,12 @@ fn who_was_away_too_long_gets_a_snapshot() {
         for id in others {
             eventually("all applied", || three.node(id).status().applied >= Some(index)).await;
             three.node(id).snapshot().await.unwrap();
-            three.node(id).snapshot_covers(index, WITHIN).await.unwrap();
-            three.node(id).purge(index, WITHIN).await.unwrap();
+            three.node(id).snapshot_covers(index, TIMEOUT).await.unwrap();
+            three.node(id).purge(index, TIMEOUT).await.unwrap();
         }
         three.heal();
         three.commit(&ALL, rotate(50)).await;
-        three.alike().await;
+        three.converged().await;
         let status = three.node(away).status();
         assert!(status.snapshot >= Some(index), "{status:?}");
         three.stop().await;

@@ -1,4 +1,4 @@
-//! An entry that only a newer program knows: the node stops at it, says so, and keeps it for that program.
+//! Tests an entry from a newer version: the node stops at it, reports why, and keeps it for the newer binary.
 
 use std::sync::Arc;
 
@@ -7,12 +7,12 @@ use ipsec::types::Millis;
 
 use super::Proposal;
 use crate::cluster::{Cluster, Fatal, OpenError, Opened, Options};
-use crate::state::{NewMember, speaks};
+use crate::state::{NewMember, supported_version};
 use crate::store::StoreError;
 use crate::timing;
 use crate::transport::NoLinks;
 
-/// A command of the future: field 1000 of a command, a length of one.
+/// A command from a future version: field 1000, with length one.
 const UNKNOWN: [u8; 5] = [1, 0xc2, 0x3e, 1, 0];
 
 async fn open(dir: &std::path::Path) -> Result<Opened, OpenError> {
@@ -29,31 +29,32 @@ async fn open(dir: &std::path::Path) -> Result<Opened, OpenError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_is_not_known_is_never_skipped() {
+async fn unknown_entry_is_never_skipped() {
     let dir = tempfile::tempdir().unwrap();
-    let Opened::Vacant(vacant) = open(dir.path()).await.unwrap() else { panic!("a vacant one") };
+    let Opened::Uninitialized(uninitialized) = open(dir.path()).await.unwrap() else {
+        panic!("expected an uninitialized node")
+    };
     let (name, address) = ("n1".into(), "198.18.0.11:7400".into());
-    let me = NewMember { name, address, software: "test".into(), speaks: speaks() };
-    let cluster = vacant.init("c1", me, Millis(1)).await.unwrap();
+    let me = NewMember { name, address, software: "test".into(), max_version: supported_version() };
+    let cluster = uninitialized.init("c1", me, Millis(1)).await.unwrap();
     let before = cluster.state().digest();
-    // Past the door that keeps such out: as a leader of a newer program writes it.
+    // Bypass the validation of proposals, to write the entry as a newer leader would.
     cluster.inner.raft.write(Proposal(Arc::new(Secret::from(UNKNOWN.to_vec())))).await.unwrap_err();
-    let told = |why: &StoreError| {
-        let known =
-            matches!(why, StoreError::Outgrown { why } if why.contains("has parts that this version"));
+    let assert_too_old = |why: &StoreError| {
+        let known = matches!(why, StoreError::SoftwareTooOld { why } if why.contains("contains fields that this version"));
         assert!(known, "{why}");
     };
-    let Fatal::Store(why) = cluster.fatal().await else { panic!("it does not know why") };
-    told(&why);
+    let Fatal::Store(why) = cluster.fatal().await else { panic!("expected a store error") };
+    assert_too_old(&why);
     assert_eq!(cluster.state().digest(), before);
     cluster.shutdown().await;
     drop(cluster);
-    // Again at the next start, as often as it is tried.
+    // The node stops again at every restart.
     match open(dir.path()).await {
-        Err(OpenError::Store(why)) => told(&why),
+        Err(OpenError::Store(why)) => assert_too_old(&why),
         Ok(Opened::Member(cluster)) => {
-            let Fatal::Store(why) = cluster.fatal().await else { panic!("it does not know why") };
-            told(&why);
+            let Fatal::Store(why) = cluster.fatal().await else { panic!("expected a store error") };
+            assert_too_old(&why);
             cluster.shutdown().await;
         }
         other => panic!("{other:?}"),

@@ -30,8 +30,8 @@ impl Handler for Inner {
     }
 
     fn snapshot_failed(&self, error: &StoreError) {
-        if matches!(error, StoreError::Outgrown { .. }) {
-            self.published.outgrow(error);
+        if matches!(error, StoreError::SoftwareTooOld { .. }) {
+            self.published.set_too_old(error);
         }
     }
 
@@ -40,6 +40,6 @@ impl Handler for Inner {
     }
 
     fn reachable_again(&self, node: NodeId) -> BoxFuture<'_, ()> {
-        Box::pin(self.raft.reachable_again(node))
+        Box::pin(self.raft.reset_backoff(node))
     }
 }

@@ -1,84 +1,86 @@
-//! What a node does by itself now and then: it takes snapshots, and replaces its storage key.
+//! Periodic maintenance: takes snapshots and rotates the storage key.
 //!
 //! ```text
-//!   begin   a new generation of the key seals; the old ones open what they have sealed
-//!     │     an hour, in which who is a little behind can be sent old entries
-//!   end     a new snapshot, the log purged up to the begin ─> the old generations are destroyed
+//!   begin   a new key generation seals; the old ones still open existing data
+//!     │     one hour, during which old entries can still be sent to lagging nodes
+//!   end     a new snapshot, and a purge up to the rotation ─> the old generations are destroyed
 //! ```
 //!
-//! So what was deleted from the replicated state, the keys of an SA above all, cannot be read from the disk any more two
-//! hours later (I12). That needs a quorum: a node without one keeps what it has. A process that was stopped in between
-//! begins once more, and its `end` ends all generations before. A key outside of the data directory belongs to whoever put
-//! it there.
+//! Data deleted from the replicated state, SA keys in particular, therefore becomes unreadable on disk within two hours
+//! (I12). This needs a quorum; a node without one keeps its old keys. A process that was stopped in between starts a
+//! new rotation, whose end destroys all earlier generations. A key outside the data directory is managed by the
+//! administrator and is not rotated.
 
 use std::sync::Weak;
 use std::time::Duration;
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::cluster::{Cluster, Inner, WeakCluster};
 use crate::store::credentials;
 use crate::store::seal::Superseded;
 
-/// Entries behind the last snapshot that ask for the next one.
-fn snapshot_every() -> u64 {
+/// Returns the number of entries after the last snapshot that trigger the next one.
+fn snapshot_threshold() -> u64 {
     if ipsec::tiny::is_on() { 200 } else { 10_000 }
 }
 
-/// How often it is looked at whether a snapshot is due.
-const SNAPSHOT_CHECK: Duration = Duration::from_secs(1);
+/// The interval between checks for a due snapshot.
+const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long one generation of the storage key seals.
-const GENERATION: Duration = Duration::from_secs(3600);
+/// The time for which one generation of the storage key is used for sealing.
+const ROTATION_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// From the start to the first new generation: a node that starts has better things to do.
-const SETTLED: Duration = Duration::from_secs(60);
+/// The delay before the first rotation, which keeps it from competing with startup.
+const FIRST_ROTATION_DELAY: Duration = Duration::from_secs(60);
 
-/// A generation of the storage key, from its begin.
+/// A key rotation that has begun.
 #[derive(Debug)]
 pub struct Generation {
-    /// Entries up to here may be sealed with older ones.
+    /// The last index that may be sealed with an older generation.
     since: u64,
     before: Superseded,
 }
 
-/// Takes a snapshot when enough has been applied since the last one and nothing committed waits to be applied.
+/// Takes a snapshot whenever enough entries have been applied since the last one and no committed entry is pending.
 pub async fn take_snapshots(inner: Weak<Inner>) {
-    let mut check = tokio::time::interval(SNAPSHOT_CHECK);
+    let mut check = tokio::time::interval(SNAPSHOT_CHECK_INTERVAL);
     check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         check.tick().await;
         let Some(inner) = inner.upgrade() else { return };
         let status = inner.raft.status();
         let behind = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-        if behind >= snapshot_every()
+        if behind >= snapshot_threshold()
             && status.applied == status.committed
             && let Err(error) = inner.raft.snapshot().await
         {
-            tracing::debug!(%error, "no snapshot, since Raft has stopped");
+            tracing::debug!(%error, "snapshot skipped because Raft has stopped");
             return;
         }
     }
 }
 
-/// Replaces the storage key for ever, one generation after the other.
+/// Rotates the storage key periodically until the node is closed.
 pub async fn rotate_keys(cluster: WeakCluster) {
     if cluster.upgrade().is_none_or(|cluster| !cluster.inner.dir.has_own_key()) {
         return;
     }
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(FIRST_ROTATION_DELAY).await;
     let mut current = None;
     loop {
         let Some(cluster) = cluster.upgrade() else { return };
-        match turn(&cluster, &mut current).await {
-            Ok(()) => tracing::debug!("the storage key has a new generation"),
-            Err(why) => tracing::warn!(%why, "the old storage keys stay for another hour"),
+        match rotate_once(&cluster, &mut current).await {
+            Ok(()) => tracing::debug!("rotated the storage key"),
+            Err(why) => {
+                tracing::warn!(%why, "storage key rotation failed; keeping the old keys for another hour")
+            }
         }
         drop(cluster);
-        tokio::time::sleep(GENERATION).await;
+        tokio::time::sleep(ROTATION_INTERVAL).await;
     }
 }
 
-async fn turn(cluster: &Cluster, current: &mut Option<Generation>) -> Result<(), String> {
+async fn rotate_once(cluster: &Cluster, current: &mut Option<Generation>) -> Result<(), String> {
     if let Some(current) = current {
         cluster.end_old_generations(current).await?;
     }
@@ -87,41 +89,41 @@ async fn turn(cluster: &Cluster, current: &mut Option<Generation>) -> Result<(),
 }
 
 impl Cluster {
-    /// Seals with a new storage key from now on. What is neither in the log nor in a snapshot is sealed anew at once.
+    /// Switches to a new storage key. Immediately reseals the files other than the log and the snapshots.
     pub async fn begin_generation(&self) -> Result<Generation, String> {
         let inner = self.inner.clone();
         let begin = move || {
-            let before = inner.vault.begin_generation()?;
-            // Whatever comes into the log from here on is sealed with the new one.
+            let before = inner.keyring.rotate()?;
+            // Later log entries are sealed with the new key.
             let last = inner.log.upgrade().and_then(|log| log.bounds().last);
-            let kept = credentials::load(&inner.dir, &inner.vault)?;
-            credentials::save(&inner.dir, &inner.vault, &kept)?;
+            let stored = credentials::load(&inner.dir, &inner.keyring)?;
+            credentials::save(&inner.dir, &inner.keyring, &stored)?;
             inner.dir.bind(&inner.identity)?;
             Ok(Generation { since: last.map_or(0, |last| last.index), before })
         };
-        aside(begin)
+        run_blocking(begin)
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error: crate::store::StoreError| error.to_string())
     }
 
-    /// Makes what was sealed before `current` superfluous, and destroys the keys that open it.
+    /// Replaces all data sealed before `current` with a snapshot, and destroys the old keys.
     pub async fn end_old_generations(&self, current: &Generation) -> Result<(), String> {
-        // So that there is something to take a new snapshot of, and the log may be purged so far.
+        // Write an entry, so that a new snapshot can be taken and the log purged up to the rotation.
         self.barrier().await.map_err(|error| error.to_string())?;
         let applied = self.status().applied.unwrap_or(0);
         self.compact(applied.saturating_sub(current.since)).await.map_err(|error| error.to_string())?;
         if current.before.is_in_use() {
-            return Err("somebody still reads or writes a snapshot with them".into());
+            return Err("a snapshot is still being read or written with the old keys".into());
         }
         let inner = self.inner.clone();
-        let end = move || match inner.snapshots.is_sealed_anew()? {
-            true => inner.vault.end_old_generations().map(|()| true),
+        let end = move || match inner.snapshots.is_sealed_with_newest_key()? {
+            true => inner.keyring.destroy_old_generations().map(|()| true),
             false => Ok(false),
         };
-        match aside(end).await.map_err(|error| error.to_string())? {
+        match run_blocking(end).await.map_err(|error| error.to_string())? {
             Ok(true) => Ok(()),
-            Ok(false) => Err("the newest snapshot needs them".into()),
+            Ok(false) => Err("the newest snapshot still needs the old keys".into()),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -1,15 +1,15 @@
-//! `Cluster`: this node's part in the cluster, as the rest of the gateway sees it.
+//! `Cluster`: the interface through which the rest of the gateway uses Raft.
 //!
 //! ```text
-//!   open ─┬─> Vacant ──init──> Cluster ── propose, commit ──> the log ──> state, applied
-//!         └──────────────────> Cluster ── fatal: the process ends
+//!   open ─┬─> Uninitialized ──init──> Cluster ── propose, commit ──> the log ──> state, applied
+//!         └─────────────────────────> Cluster ── fatal: the process exits
 //! ```
 //!
-//! Any node may propose: a follower sends the command on to the leader and takes the outcome from its own apply.
+//! Any node may propose: a follower forwards the command to the leader and takes the outcome from its own apply.
 //!
-//! The one file that opens `Sealed` replies: after the change that they go with was committed and applied here (I3).
-//! A proposal has three ends: its effect, a final refusal, or an unknown outcome. The last one is never taken for a
-//! failure: the entry may still be committed by another leader (DESIGN 3). `barrier` makes it known.
+//! Only this module opens `Sealed` replies, and only after their change is committed and applied locally (I3). A
+//! proposal ends with its effect, a final refusal, or an unknown outcome. An unknown outcome must not be treated as a
+//! failure, because another leader may still commit the entry (`docs/architecture.md`). `barrier` resolves it.
 
 pub(crate) mod bootstrap;
 pub(crate) mod forward;
@@ -33,66 +33,66 @@ use ipsec::record::{Change, Sealed};
 use ipsec::types::{Incarnation, Millis};
 use tokio::sync::{Semaphore, broadcast, watch};
 
-use crate::blocking::aside;
+use crate::blocking::run_blocking;
 use crate::continuity::{Integrity, Origin};
 use crate::types::{ProposeError, RaftStatus, Role};
 
-use crate::adapter::{Answer, Applied, Machine, Membership, Node, Proposal, Published};
+use crate::adapter::{Answer, Applied, MembershipWatch, Proposal, Published, RaftNode, StateMachine};
 use crate::metrics::Timings;
 use crate::pki;
 use crate::pki::PkiError;
 use crate::progress::Progress;
 use crate::state::{
-    Authority, Command, CreateCluster, Effect, NewMember, NodeId, Outcome, Refusal, State, speaks,
+    Ca, Command, CreateCluster, Effect, NewMember, NodeId, Outcome, Refusal, State, supported_version,
 };
-use crate::store::credentials::{self, Kept};
+use crate::store::credentials::{self, StoredCredentials};
 use crate::store::identity::{DataDir, Identity, Phase};
-use crate::store::seal::Vault;
+use crate::store::seal::Keyring;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::store::{Engine, LogEngine, LogStore, Obituary, Peer, StoreError, Vote};
+use crate::store::{Engine, LogEngine, LogStore, Peer, StopReason, StoreError, Vote};
 use crate::timing::Timing;
-use crate::transport::{Attachment, Links, Reply, Request, Roll, Unproposed};
+use crate::transport::{Attachment, Links, MemberMap, ProposalFailure, Reply, Request};
 
-/// The id of a cluster's first member. Joins have higher log indices: 0 is Raft's first membership, 1 the entry of
-/// the first leader.
+/// The id of a cluster's first member. Joins have higher log indices: entry 0 is Raft's initial membership, and entry 1
+/// is the first leader's no-op.
 pub const FOUNDER: NodeId = NodeId(1);
 
-/// Proposals under way at a time; more wait.
+/// The limit on in-flight proposals; further ones wait.
 pub const PROPOSALS_MAX: usize = 4096;
 
-/// How long a snapshot and the purge behind it may take.
-const COMPACTION_WITHIN: Duration = Duration::from_secs(60);
+/// The timeout for a snapshot, and for the purge that follows it.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Options {
     pub data_dir: PathBuf,
-    /// Where the storage key is, when not inside `data_dir`.
+    /// The storage key file, if it is not inside `data_dir`.
     pub storage_key_file: Option<PathBuf>,
     /// The directory for the high-water mark: outside `data_dir`, and kept while the kernel runs. `None`, for tests and
     /// benchmarks: a restored log is not detected.
     pub mark_dir: Option<PathBuf>,
-    /// What a new log is begun in.
+    /// The engine for a newly created log.
     pub engine: Engine,
     pub timing: Timing,
     pub links: Arc<dyn Links>,
 }
 
-/// What was found in `data_dir`.
+/// The result of opening `data_dir`.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a process has one, for a moment")]
+#[expect(clippy::large_enum_variant, reason = "each process creates one, briefly")]
 pub enum Opened {
-    /// No cluster has this node yet.
-    Vacant(Vacant),
+    /// The node does not belong to a cluster yet.
+    Uninitialized(Uninitialized),
     Member(Cluster),
 }
 
 /// A node that belongs to no cluster. Holds the lock of its directory.
-pub struct Vacant {
+pub struct Uninitialized {
     pub(crate) options: Options,
     pub(crate) dir: DataDir,
     pub(crate) engine: Arc<dyn LogEngine>,
 }
 
-/// A handle; clones are of the same node. Its tasks run on the tokio runtime that opened it.
+/// A handle to this node's Raft instance; clones share it. Its tasks run on the tokio runtime that opened it.
 #[derive(Clone)]
 pub struct Cluster {
     pub(crate) inner: Arc<Inner>,
@@ -104,27 +104,27 @@ pub struct WeakCluster(Weak<Inner>);
 
 pub(crate) struct Inner {
     pub(crate) identity: Identity,
-    pub(crate) raft: Node,
+    pub(crate) raft: RaftNode,
     pub(crate) published: Arc<Published>,
     pub(crate) links: Arc<dyn Links>,
     pub(crate) timing: Timing,
     timings: Arc<Timings>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) progress: Progress,
-    roll: watch::Sender<Roll>,
+    membership: watch::Sender<MemberMap>,
     pub(crate) log: Weak<dyn LogStore>,
-    obituary: Obituary,
+    stop_reason: StopReason,
     proposals: Semaphore,
-    authority: [u8; 32],
-    pub(crate) vault: Arc<Vault>,
-    /// Held until the end, so that no other process opens the directory.
+    ca_fingerprint: [u8; 32],
+    pub(crate) keyring: Arc<Keyring>,
+    /// Held for the node's lifetime, so that no other process opens the directory.
     pub(crate) dir: DataDir,
 }
 
-/// A command that counted.
+/// A command that was committed and accepted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed {
-    /// Its place in the log.
+    /// The command's log index.
     pub index: u64,
     pub effect: Effect,
 }
@@ -133,17 +133,17 @@ pub struct Committed {
 pub enum OpenError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("Raft does not start: {0}")]
+    #[error("cannot start Raft: {0}")]
     Raft(String),
-    #[error("the cluster cannot be made: {0}")]
-    Found(#[from] ProposeError),
+    #[error("cannot create the cluster: {0}")]
+    Create(#[from] ProposeError),
     #[error(transparent)]
     Pki(#[from] PkiError),
 }
 
-/// Applies a change to a state that has no log, as the command at `index`, and opens the replies that go with it: for who
-/// measures what is decided, without disks and links.
-pub fn commit_alone<T>(
+/// Applies a change to a state without a log, as the command at `index`, and opens its replies. For benchmarks that
+/// exclude disks and links.
+pub fn commit_without_log<T>(
     state: &mut State,
     index: u64,
     change: Change,
@@ -152,7 +152,7 @@ pub fn commit_alone<T>(
     state.apply(index, &Command::Sa(change)).result.map(|_| replies.open())
 }
 
-/// Why a node has stopped for good.
+/// The reason why a node has stopped permanently.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Fatal {
     #[error(transparent)]
@@ -165,20 +165,19 @@ pub enum Fatal {
 }
 
 impl Cluster {
-    /// Opens `data_dir` and starts this node's part in Raft, when it belongs to a cluster. Damage puts the directory
-    /// into quarantine.
+    /// Opens `data_dir` and, if the node belongs to a cluster, starts Raft. Quarantines the directory if it is damaged.
     pub async fn open(options: Options) -> Result<Opened, OpenError> {
         let engine = Arc::new(options.engine);
         Cluster::open_on(options, engine).await
     }
 
-    /// As `open`, with the log on another engine.
+    /// Like `open`, with a custom log engine.
     pub async fn open_on(options: Options, engine: Arc<dyn LogEngine>) -> Result<Opened, OpenError> {
-        let dir = DataDir::take(&options.data_dir, options.storage_key_file.as_deref())?;
+        let dir = DataDir::acquire(&options.data_dir, options.storage_key_file.as_deref())?;
         match dir.identity().map_err(|error| dir.quarantine(error))? {
-            None => Ok(Opened::Vacant(Vacant { options, dir, engine })),
-            Some((identity, vault)) => {
-                start(&options, &engine, dir, identity, vault, Origin::Disk).await.map(Opened::Member)
+            None => Ok(Opened::Uninitialized(Uninitialized { options, dir, engine })),
+            Some((identity, keyring)) => {
+                start(&options, &engine, dir, identity, keyring, Origin::Disk).await.map(Opened::Member)
             }
         }
     }
@@ -187,26 +186,26 @@ impl Cluster {
         &self.inner.identity
     }
 
-    /// The fingerprint of the authority that this node trusts.
-    pub fn authority(&self) -> [u8; 32] {
-        self.inner.authority
+    /// Returns the fingerprint of the CA that this node trusts.
+    pub fn ca_fingerprint(&self) -> [u8; 32] {
+        self.inner.ca_fingerprint
     }
 
     pub fn node(&self) -> NodeId {
         self.inner.identity.node
     }
 
-    /// What is applied here. A value of its own: later entries do not change it.
+    /// Returns the locally applied state. Later entries do not change the returned value.
     pub fn state(&self) -> Arc<State> {
         self.inner.published.state()
     }
 
-    /// What is applied from now on. A reader that lags too far is told so and reads the whole state again.
+    /// Subscribes to applied changes. A reader that lags too far gets an error and must reread the whole state.
     pub fn applied(&self) -> broadcast::Receiver<Applied> {
         self.inner.published.applied()
     }
 
-    /// Proposes a command and waits until it is applied here.
+    /// Proposes a command and waits until it is applied locally.
     pub async fn propose(&self, command: Command) -> Result<Committed, ProposeError> {
         let outcome = self.outcome(command).await?;
         match outcome.result {
@@ -215,82 +214,84 @@ impl Cluster {
         }
     }
 
-    /// Commits a change to an IKE SA and opens the replies that go with it. Returns its log index too. On any error they are
+    /// Commits a change to an IKE SA, and returns its log index and the opened replies. On any error, the replies are
     /// dropped unopened.
     pub async fn commit<T>(&self, change: Change, replies: Sealed<T>) -> Result<(u64, T), ProposeError> {
-        if Mutant::EarlyReply.lives() {
+        if Mutant::EarlyReply.is_injected() {
             return Ok((0, replies.open()));
         }
         let committed = self.propose(Command::Sa(change)).await?;
         Ok((committed.index, replies.open()))
     }
 
-    /// Waits until all that was committed before is applied here. Afterwards the state tells what became of a proposal
-    /// whose outcome was unknown, unless it is still on its way to a leader: it may count yet, and then whatever is
-    /// decided anew on the same revision does not.
+    /// Waits until everything committed before the call is applied locally. The state then shows the result of a
+    /// proposal whose outcome was unknown, unless that proposal is still in transit to a leader. In that case it may
+    /// yet take effect, and a later change to the same revision is refused.
     pub async fn barrier(&self) -> Result<(), ProposeError> {
         forward::barrier(&self.inner).await
     }
 
-    /// Who belongs to the cluster as far as this node knows, and where each one is.
-    pub fn roll(&self) -> watch::Receiver<Roll> {
-        self.inner.roll.subscribe()
+    /// Returns a watch on the members known to this node and their addresses.
+    pub fn membership(&self) -> watch::Receiver<MemberMap> {
+        self.inner.membership.subscribe()
     }
 
     pub fn downgrade(&self) -> WeakCluster {
         WeakCluster(Arc::downgrade(&self.inner))
     }
 
-    /// Waits until this node has applied all that it may have applied before its last start. Before that, `state` may
-    /// be older than what it once was. This needs a leader, and so a majority; with `None` it waits indefinitely.
-    pub async fn recovered(&self, within: impl Into<Option<Duration>>) -> Result<(), ProposeError> {
-        self.inner.raft.recovered(within.into()).await.map_err(|error| self.inner.explain(error))
+    /// Waits until this node has applied everything that it may have applied before its last start. Until then, `state`
+    /// may be older than it once was. This needs a leader, and thus a majority; with `None`, it waits indefinitely.
+    pub async fn recovered(&self, timeout: impl Into<Option<Duration>>) -> Result<(), ProposeError> {
+        self.inner.raft.recovered(timeout.into()).await.map_err(|error| self.inner.explain(error))
     }
 
-    /// Makes the cluster in the replicated state, when it is not there yet: the second half of `Vacant::init`, for a
-    /// founder that was stopped between the two. Others have nothing to do here.
-    pub async fn found(&self, me: NewMember, at: Millis) -> Result<(), OpenError> {
-        let Kept { credentials, authority_key } = credentials::load(&self.inner.dir, &self.inner.vault)?;
-        let Some(key) = authority_key else { return Ok(()) };
+    /// Commits `CreateCluster` if necessary. This is the second half of `Uninitialized::init`, which a founder repeats
+    /// if it was stopped in between. Does nothing on other nodes.
+    pub async fn finish_init(&self, me: NewMember, at: Millis) -> Result<(), OpenError> {
+        let StoredCredentials { credentials, ca_key } =
+            credentials::load(&self.inner.dir, &self.inner.keyring)?;
+        let Some(key) = ca_key else { return Ok(()) };
         let Identity { cluster, cluster_name, node, .. } = self.identity();
         let create = CreateCluster {
             name: cluster_name.clone(),
             id: *cluster,
             founder: *node,
-            founder_as: me,
+            founder_member: me,
             founder_key: credentials.subject()?.key,
-            authority: Authority { certificate: credentials.authority.clone(), key },
+            ca: Ca { certificate: credentials.ca_certificate.clone(), key },
             at,
         };
         match self.propose(Command::CreateCluster(create)).await {
             Ok(_) | Err(ProposeError::Refused(Refusal::AlreadyCreated)) => {}
             Err(error) => return Err(error.into()),
         }
-        // A new cluster has all that its founder has; refused when an older node was quicker to join.
-        if self.state().cluster().is_some_and(|cluster| cluster.version < speaks()) {
-            match self.propose(Command::SetClusterVersion(speaks())).await {
+        // A new cluster starts at its founder's version. The command is refused if an older node joined first.
+        if self.state().cluster().is_some_and(|cluster| cluster.version < supported_version()) {
+            match self.propose(Command::SetClusterVersion(supported_version())).await {
                 Ok(_) | Err(ProposeError::Refused(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        // From now on the authority's key is in the replicated state and nowhere else.
-        let kept = Kept { credentials, authority_key: None };
-        Ok(credentials::save(&self.inner.dir, &self.inner.vault, &kept)?)
+        // From now on, the CA key exists only in the replicated state.
+        let stored = StoredCredentials { credentials, ca_key: None };
+        Ok(credentials::save(&self.inner.dir, &self.inner.keyring, &stored)?)
     }
 
-    /// Clears away what this node has of its cluster, after `shutdown`: it is vacant again, under the same storage key.
-    pub fn forget(&self) -> Result<(), StoreError> {
+    /// Deletes this node's cluster data after `shutdown`. The node becomes uninitialized and keeps its storage key.
+    pub fn erase(&self) -> Result<(), StoreError> {
         self.inner.raft.continuity().remove_mark()?;
         self.inner.dir.leave()
     }
 
-    /// Whether this node's log is known to have all that the node acknowledged.
+    /// Returns whether this node's log is known to contain everything that the node acknowledged.
     pub fn integrity(&self) -> Integrity {
         self.inner.raft.continuity().integrity()
     }
 
-    /// Names this process, before its start is proposed. If a discontinuity follows that start, `fatal` asks for a restart.
-    pub fn run_as(&self, incarnation: Incarnation) {
+    /// Sets the incarnation of this process, before its start is proposed. If a discontinuity follows that start,
+    /// `fatal` requests a restart.
+    pub fn set_incarnation(&self, incarnation: Incarnation) {
         self.inner.published.process.get_or_init(|| incarnation);
     }
 
@@ -298,58 +299,60 @@ impl Cluster {
         self.inner.raft.status()
     }
 
-    /// Campaigns now, if a majority would have it. Nothing happens while the lease of a leader runs, nor while this node
-    /// backs another candidate.
+    /// Starts an election with a pre-vote. Has no effect during a leader's lease, or shortly after this node voted for
+    /// another candidate.
     pub async fn campaign(&self) -> Result<(), String> {
         self.inner.raft.campaign().await
     }
 
-    /// Campaigns now in the place of `leader`, as if it had handed over: its lease counts for nothing. For who knows that
-    /// its process is gone; where that is wrong it costs an election, and nothing that Raft promises.
-    pub async fn succeed(&self, leader: NodeId) -> Result<(), String> {
-        self.inner.raft.succeed(leader).await
+    /// Campaigns as if `leader` had transferred leadership, ignoring its lease. Use it when the leader's process is
+    /// known to be gone. A mistake costs an election but does not affect Raft's safety.
+    pub async fn replace_leader(&self, leader: NodeId) -> Result<(), String> {
+        self.inner.raft.replace_leader(leader).await
     }
 
-    /// Lets `to`, a voter that has all of the log, lead instead of this node, without an election timeout. Returns when
-    /// this node has stopped to lead, or after a proposal's time: then it still does.
+    /// Transfers leadership to `to`, a voter with the complete log, without an election timeout. Returns once this node
+    /// has stepped down, or fails after the proposal timeout if it is still the leader.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ProposeError> {
         self.inner.raft.transfer_leader(to).await?;
-        let led = async {
+        let stepped_down = async {
             while self.status().role == Role::Leader {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(self.inner.timing.proposal, led).await.map_err(|_| ProposeError::Unknown)
+        tokio::time::timeout(self.inner.timing.proposal, stepped_down)
+            .await
+            .map_err(|_| ProposeError::Unknown)
     }
 
-    /// How long flushes and commits took since the start.
+    /// Returns the latency histograms of flushes and commits since the start.
     pub fn timings(&self) -> Arc<Timings> {
         self.inner.timings.clone()
     }
 
-    /// Octets of the log on disk.
-    pub fn log_octets(&self) -> Option<u64> {
-        self.inner.log.upgrade().and_then(|log| log.disk_octets())
+    /// Returns the size of the log on disk, in bytes.
+    pub fn log_bytes(&self) -> Option<u64> {
+        self.inner.log.upgrade().and_then(|log| log.disk_bytes())
     }
 
-    /// Takes a snapshot of what is applied now, and removes the entries that lie more than `keep` behind it.
+    /// Takes a snapshot of the applied state, and purges all but the last `keep` entries that it covers.
     pub async fn compact(&self, keep: u64) -> Result<(), ProposeError> {
         let Some(applied) = self.status().applied else { return Ok(()) };
         self.inner.raft.snapshot().await?;
-        self.inner.raft.snapshot_covers(applied, COMPACTION_WITHIN).await?;
+        self.inner.raft.snapshot_covers(applied, COMPACTION_TIMEOUT).await?;
         match applied.checked_sub(keep) {
-            Some(upto) => self.inner.raft.purge(upto, COMPACTION_WITHIN).await,
+            Some(upto) => self.inner.raft.purge(upto, COMPACTION_TIMEOUT).await,
             None => Ok(()),
         }
     }
 
-    /// Answers a request that came over a link.
+    /// Serves a request from another node.
     pub async fn serve(&self, request: Request) -> Result<Reply, String> {
         let index = match request {
-            Request::Propose(octets) => {
-                // What cannot be read must not get into the log: every node would stop at it.
-                Command::decode(octets.as_bytes()).map_err(|error| error.to_string())?;
-                self.here(Proposal(octets)).await.map(|outcome| outcome.index)
+            Request::Propose(bytes) => {
+                // A command that cannot be decoded must not enter the log, because every node would stop at it.
+                Command::decode(bytes.as_bytes()).map_err(|error| error.to_string())?;
+                self.propose_local(Proposal(bytes)).await.map(|outcome| outcome.index)
             }
             Request::Barrier => self.inner.raft.write_blank().await,
             // The leader promotes a learner only after it has compared digests.
@@ -361,24 +364,25 @@ impl Cluster {
         };
         Ok(Reply::Proposed(match index {
             Ok(index) => Ok(index),
-            Err(ProposeError::NotLeader(leader)) => Err(Unproposed::NotLeader(leader)),
-            Err(_) => Err(Unproposed::Unknown),
+            Err(ProposeError::NotLeader(leader)) => Err(ProposalFailure::NotLeader(leader)),
+            Err(_) => Err(ProposalFailure::Unknown),
         }))
     }
 
-    /// Installs a snapshot that the leader of `vote` sent; the vote of this node afterwards.
+    /// Installs a snapshot from the leader with `vote`, and returns this node's vote afterwards.
     pub async fn install_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> Result<Vote, String> {
         self.inner.raft.install_snapshot(vote, snapshot).await
     }
 
-    /// Resolves when this node has stopped for good: the process must end, since its peers would take it for alive.
+    /// Resolves when this node has stopped permanently. The process must then exit, or its peers would consider it
+    /// alive.
     pub async fn fatal(&self) -> Fatal {
-        let mut outgrown = self.inner.published.outgrown();
+        let mut too_old = self.inner.published.too_old();
         let mut superseded = self.inner.published.superseded.subscribe();
         let continuity = self.inner.raft.continuity();
         let why = tokio::select! {
             () = continuity.diverged() => {
-                return match continuity.remove_mark().and_then(|()| self.inner.dir.condemn_log()) {
+                return match continuity.remove_mark().and_then(|()| self.inner.dir.mark_diverged()) {
                     Ok(()) => Fatal::Restart("the log has entries that the cluster lost in a restore"),
                     Err(error) => Fatal::Store(error),
                 };
@@ -387,38 +391,38 @@ impl Cluster {
                 return Fatal::Restart("the process started before a discontinuity");
             }
             why = self.inner.raft.fatal() => why,
-            // The sender lives as long as this.
-            _ = outgrown.wait_for(Option::is_some) => String::new(),
+            // The sender lives as long as `self`.
+            _ = too_old.wait_for(Option::is_some) => String::new(),
         };
         self.inner.cause().map_or(Fatal::Raft(why), Fatal::Store)
     }
 
-    /// Stops, and returns when all is on disk. The directory is free for another process when the last clone is gone.
+    /// Stops Raft and waits until everything is on disk. The directory is unlocked when the last clone is dropped.
     pub async fn shutdown(&self) {
         self.inner.links.detach();
         self.inner.raft.shutdown().await;
-        // The tasks of openraft let go of the log a moment after its core has ended.
+        // openraft's tasks release the log shortly after its core has stopped.
         while self.inner.log.strong_count() > 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
     async fn outcome(&self, command: Command) -> Result<Outcome, ProposeError> {
-        // Where a version is in force, it is so for all that follows in the log.
-        self.state().check_begun(&command).map_err(ProposeError::Refused)?;
-        let begun = Instant::now();
+        // The version never decreases, so a command that is supported now is supported at any later index.
+        self.state().check_supported(&command).map_err(ProposeError::Refused)?;
+        let started = Instant::now();
         let proposal = Proposal(Arc::new(Secret::from(command.encode())));
         let outcome = forward::propose(self, proposal).await?;
-        self.inner.timings.commit.record(begun.elapsed());
+        self.inner.timings.commit.record(started.elapsed());
         Ok(outcome)
     }
 
     /// Proposes to this node's own log.
-    pub(crate) async fn here(&self, proposal: Proposal) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn propose_local(&self, proposal: Proposal) -> Result<Outcome, ProposeError> {
         let Ok(_slot) = self.inner.proposals.acquire().await else {
-            return Err(ProposeError::Fatal("it is being stopped".into()));
+            return Err(ProposeError::Fatal("the node is shutting down".into()));
         };
-        // A proposal that is given up is not taken back: it may be in the log already.
+        // A timeout does not withdraw the proposal, which may already be in the log.
         let write = self.inner.raft.write(proposal);
         match tokio::time::timeout(self.inner.timing.proposal, write).await {
             Err(_) => Err(ProposeError::Unknown),
@@ -430,9 +434,9 @@ impl Cluster {
 }
 
 impl Inner {
-    /// Why this node has stopped, when it knows better than openraft.
+    /// Returns the reason why this node has stopped, if it is more specific than openraft's.
     fn cause(&self) -> Option<StoreError> {
-        self.published.outgrown().borrow().clone().or_else(|| self.obituary.cause())
+        self.published.too_old().borrow().clone().or_else(|| self.stop_reason.cause())
     }
 
     fn explain(&self, error: ProposeError) -> ProposeError {
@@ -472,8 +476,8 @@ impl fmt::Debug for Options {
     }
 }
 
-impl fmt::Debug for Vacant {
+impl fmt::Debug for Uninitialized {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Vacant").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("Uninitialized").field("dir", &self.dir).finish_non_exhaustive()
     }
 }

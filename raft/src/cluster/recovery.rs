@@ -1,7 +1,8 @@
 //! Starts a new era when a majority is reachable but too few of its logs are verified for an ordinary election.
 //!
-//! A voter without a leader polls the others with a pre-vote for the new era, which changes nothing on them. It campaigns once
-//! every poll for `GRACE` has called for it. The wait only avoids needless discontinuities; safety does not depend on it.
+//! A voter without a leader polls the others with a pre-vote for the new era, which does not change their state. It
+//! campaigns once all polls during `GRACE` have called for a new era. The wait only avoids needless discontinuities;
+//! safety does not depend on it.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 use crate::cluster::Inner;
 use crate::continuity::rules::{Outlook, Polled, era, era_of, first_term, next_era, outlook};
 use crate::state::NodeId;
-use crate::transport::{Ballot, Lane, Reply, Request};
+use crate::transport::{Lane, Reply, Request, RequestVote};
 use crate::types::RaftStatus;
 
 /// Time for an intact voter to restart or reconnect, and for a leader to reach this node.
@@ -69,15 +70,15 @@ pub async fn run(node: Weak<Inner>) {
     }
 }
 
-/// Asks the other voters. Returns the outlook, and the highest era that any of them knows.
+/// Polls the other voters. Returns the outlook and the highest era that any of them knows.
 async fn poll(node: &Inner, status: &RaftStatus) -> (Outlook, u64) {
     let continuity = node.raft.continuity();
     let (me, last) = (status.node, continuity.last());
-    let ballot = Ballot::poll(me, last);
-    let peers = node.raft.ballots().nodes;
+    let request = RequestVote::poll(me, last);
+    let peers = node.raft.membership().nodes;
     let ask = async |voter: NodeId| {
         let link = node.links.link(voter, peers.get(&voter)?, Lane::Urgent)?;
-        match link.call(Request::PreVote(ballot), node.timing.election_max).await {
+        match link.call(Request::PreVote(request), node.timing.election_max).await {
             Ok(Reply::Vote(answer)) => Some((voter, answer)),
             _ => None,
         }

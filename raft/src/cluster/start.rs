@@ -1,5 +1,5 @@
-//! From what a node has on disk to a running `Cluster`: log and snapshot are read and must fit together, Raft starts, and the
-//! links learn who is where.
+//! Starts a `Cluster` from the data on disk: reads and cross-checks the log and the snapshot, starts Raft, and passes
+//! the membership to the links.
 
 use super::{recovery, *};
 use crate::continuity::Continuity;
@@ -9,40 +9,41 @@ pub(crate) async fn start(
     engine: &Arc<dyn LogEngine>,
     dir: DataDir,
     mut identity: Identity,
-    vault: Vault,
+    keyring: Keyring,
     origin: Origin,
 ) -> Result<Cluster, OpenError> {
-    if dir.discard_condemned_log(&mut identity)? {
+    if dir.discard_diverged_log(&mut identity)? {
         tracing::warn!("discarded a log that conflicts with the cluster's; fetching the leader's");
     }
     let timings = Arc::new(Timings::default());
     let published = Published::new();
-    let vault = Arc::new(vault);
-    // Reads all of the log and the snapshot, so not on a thread that others wait for.
+    let keyring = Arc::new(keyring);
+    // This reads the whole log and the snapshot, so it must not block the runtime.
     let open = {
-        let (vault, timings, published) = (vault.clone(), timings.clone(), published.clone());
+        let (keyring, timings, published) = (keyring.clone(), timings.clone(), published.clone());
         let (identity, engine) = (identity.clone(), engine.clone());
-        move || match open_files(&*engine, &dir, &identity, vault, timings, published) {
+        move || match open_files(&*engine, &dir, &identity, keyring, timings, published) {
             Ok((log, machine, snapshots)) => Ok((dir, log, machine, snapshots)),
             Err(error) => Err(dir.quarantine(error)),
         }
     };
-    let opened = aside(open).await;
+    let opened = run_blocking(open).await;
     let (dir, log, machine, snapshots) = opened.map_err(|error| OpenError::Raft(error.to_string()))??;
     if identity.phase == Phase::Joining {
-        // Before anything can be acknowledged: from here on an empty log is a lost one.
+        // Must precede any acknowledgement: from now on, an empty log means data loss.
         identity.phase = Phase::Member;
         dir.bind(&identity)?;
     }
-    let Kept { credentials, .. } = credentials::load(&dir, &vault).map_err(|error| dir.quarantine(error))?;
-    options.links.identify(&credentials)?;
-    let (weak, obituary) = (Arc::downgrade(&log), log.obituary());
+    let StoredCredentials { credentials, .. } =
+        credentials::load(&dir, &keyring).map_err(|error| dir.quarantine(error))?;
+    options.links.set_credentials(&credentials)?;
+    let (weak, stop_reason) = (Arc::downgrade(&log), log.stop_reason());
     let links = options.links.clone();
     let mark_dir = options.mark_dir.as_deref();
     let (continuity, log) = Continuity::open(mark_dir, &identity, origin, log, machine.last()).await?;
-    let started = Node::start(&identity, &options.timing, links, log, machine, continuity).await;
-    let outgrown = || published.outgrown().borrow().clone();
-    let raft = started.map_err(|why| outgrown().map_or(OpenError::Raft(why), OpenError::Store))?;
+    let started = RaftNode::start(&identity, &options.timing, links, log, machine, continuity).await;
+    let too_old = || published.too_old().borrow().clone();
+    let raft = started.map_err(|why| too_old().map_or(OpenError::Raft(why), OpenError::Store))?;
     if identity.phase == Phase::Founding {
         raft.initialize([(identity.node, identity.me.clone())].into()).await.map_err(OpenError::Raft)?;
         identity.phase = Phase::Member;
@@ -58,76 +59,80 @@ pub(crate) async fn start(
         timings,
         snapshots,
         progress: Progress::default(),
-        roll: watch::Sender::default(),
+        membership: watch::Sender::default(),
         log: weak,
-        obituary,
+        stop_reason,
         proposals: Semaphore::new(PROPOSALS_MAX),
-        authority: pki::fingerprint(&credentials.authority),
-        vault,
+        ca_fingerprint: pki::fingerprint(&credentials.ca_certificate),
+        keyring,
         dir,
     });
     tokio::spawn(maintenance::take_snapshots(Arc::downgrade(&inner)));
     tokio::spawn(recovery::run(Arc::downgrade(&inner)));
     let members = inner.published.members_changed();
-    let votes = inner.raft.membership_changes();
-    tokio::spawn(call_the_roll(Arc::downgrade(&inner), members, votes));
+    let raft_members = inner.raft.membership_changes();
+    tokio::spawn(track_membership(Arc::downgrade(&inner), members, raft_members));
     let cluster = Cluster { inner };
     let Identity { cluster: id, node, .. } = *cluster.identity();
-    let roll = cluster.roll();
+    let membership = cluster.membership();
     tokio::spawn(maintenance::rotate_keys(cluster.downgrade()));
-    options.links.attach(Attachment { id, node, roll, cluster: cluster.handler() });
+    options.links.attach(Attachment { id, node, membership, cluster: cluster.handler() });
     Ok(cluster)
 }
 
-/// What a node has on disk, opened.
-type Files = (Arc<dyn LogStore>, Machine, Arc<Snapshots>);
+/// A node's opened log, state machine and snapshots.
+type Files = (Arc<dyn LogStore>, StateMachine, Arc<Snapshots>);
 
 fn open_files(
     engine: &dyn LogEngine,
     dir: &DataDir,
     identity: &Identity,
-    vault: Arc<Vault>,
+    keyring: Arc<Keyring>,
     timings: Arc<Timings>,
     published: Arc<Published>,
 ) -> Result<Files, StoreError> {
-    let log = engine.open(dir, identity, vault.clone(), timings)?;
-    let snapshots = Arc::new(Snapshots::open(&dir.file("snapshots"), identity, vault)?);
-    let machine = Machine::open(snapshots.clone(), published)?;
+    let log = engine.open(dir, identity, keyring.clone(), timings)?;
+    let snapshots = Arc::new(Snapshots::open(&dir.file("snapshots"), identity, keyring)?);
+    let machine = StateMachine::open(snapshots.clone(), published)?;
     check_snapshot(dir, &*log, &machine)?;
     Ok((log, machine, snapshots))
 }
 
-/// The log begins where a snapshot ends: without that snapshot something acknowledged is lost.
-fn check_snapshot(dir: &DataDir, log: &dyn LogStore, machine: &Machine) -> Result<(), StoreError> {
+/// Checks that a snapshot covers the purged part of the log. Otherwise, acknowledged entries are lost.
+fn check_snapshot(dir: &DataDir, log: &dyn LogStore, machine: &StateMachine) -> Result<(), StoreError> {
     let covered = machine.last().map(|last| last.index);
     match log.bounds().purged {
         Some(purged) if covered < Some(purged.index) => {
-            let what = format!("the log begins behind entry {purged}, and no snapshot reaches so far");
+            let what = format!("the log starts after entry {purged}, but no snapshot covers that entry");
             Err(StoreError::damaged(dir.path(), what))
         }
         _ => Ok(()),
     }
 }
 
-/// Keeps the roll up to date. The replicated members tell where each node is now; openraft's know a node that was
-/// added before its own state tells of it, as a newcomer does.
-async fn call_the_roll(inner: Weak<Inner>, mut members: watch::Receiver<()>, mut votes: Membership) {
+/// Keeps the member map up to date. The replicated members provide the current addresses. openraft's membership adds
+/// nodes that the local state does not include yet, as on a node that has just joined.
+async fn track_membership(
+    inner: Weak<Inner>,
+    mut members: watch::Receiver<()>,
+    mut raft_members: MembershipWatch,
+) {
     loop {
         let Some(inner) = inner.upgrade() else { return };
         members.borrow_and_update();
-        let mut roll = votes.current();
+        let mut membership = raft_members.current();
         for member in inner.published.state().members().iter() {
-            roll.insert(member.id, Peer { name: member.name.clone(), address: member.address.clone() });
+            membership.insert(member.id, Peer { name: member.name.clone(), address: member.address.clone() });
         }
-        inner.roll.send_if_modified(|known| {
-            let news = **known != roll;
-            *known = Arc::new(roll);
+        inner.membership.send_if_modified(|known| {
+            let news = **known != membership;
+            *known = Arc::new(membership);
             news
         });
         drop(inner);
         let alive = tokio::select! {
             changed = members.changed() => changed.is_ok(),
-            alive = votes.changed() => alive,
+            alive = raft_members.changed() => alive,
         };
         if !alive {
             return;

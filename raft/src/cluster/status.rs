@@ -1,4 +1,4 @@
-//! Reports how far this node is with its start and with catching up.
+//! Reports this node's progress in starting and catching up.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +8,17 @@ use crate::state::NodeId;
 use crate::timing::Timing;
 
 impl Cluster {
-    /// Whether the node's actors run; see `follow_members`.
+    /// Returns whether the node's actors are running; see `follow_members`.
     pub fn is_started(&self) -> bool {
         self.inner.progress.is_started()
     }
 
-    /// The snapshot that this node is receiving or installing.
+    /// Returns the progress of the snapshot that this node is receiving or installing.
     pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
         self.inner.progress.snapshot()
     }
 
-    /// On the leader: the last log index that each member has acknowledged as durable. Empty on other nodes.
+    /// On the leader, returns the last log index that each member has acknowledged as durable. Empty on other nodes.
     pub fn matched(&self) -> BTreeMap<NodeId, Option<u64>> {
         self.inner.raft.matched()
     }

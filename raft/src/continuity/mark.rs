@@ -1,7 +1,7 @@
 //! The file of the high-water mark: the last entry and the vote that this node has acknowledged since the kernel booted.
 //!
-//! It lies outside the data directory, so a restore does not take it back. It is never synced: its name includes the boot ID,
-//! and within one boot the page cache is exact.
+//! The file is outside the data directory, so a restore does not roll it back. It is never synced: its name includes
+//! the boot ID, and within one boot the page cache is exact.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,37 +9,37 @@ use std::{fs, io};
 
 use crate::store::StoreError;
 use crate::store::disk::RealDisk;
-use crate::store::high_water::{Claim, Witness};
+use crate::store::high_water::{HighWaterFile, HighWaterMark};
 use crate::store::identity::Identity;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 #[derive(Debug)]
 pub(super) struct MarkFile {
-    /// `None`: this node cannot keep a mark.
+    /// `None` if this node cannot keep a mark.
     path: Option<PathBuf>,
-    file: Option<Witness>,
+    file: Option<HighWaterFile>,
 }
 
 impl MarkFile {
-    /// The mark of this node in `dir`, and its content if it has any that can be trusted.
-    pub fn open(dir: &Path, identity: &Identity) -> (MarkFile, Option<Claim>) {
+    /// Opens this node's mark file in `dir`, and returns the mark if it can be trusted.
+    pub fn open(dir: &Path, identity: &Identity) -> (MarkFile, Option<HighWaterMark>) {
         let path = locate(dir, identity).inspect_err(|error| warn(dir, error)).ok();
         let file = path.as_deref().filter(|path| is_original(path));
-        let file = file.and_then(|path| Witness::open(&RealDisk, path, false, dir).ok());
-        let claim = file.as_ref().map(Witness::claim);
-        (MarkFile { path, file }, claim)
+        let file = file.and_then(|path| HighWaterFile::open(&RealDisk, path, false, dir).ok());
+        let mark = file.as_ref().map(HighWaterFile::mark);
+        (MarkFile { path, file }, mark)
     }
 
-    /// A file that cannot be written is removed: an outdated mark would pass a restored log as intact. Fails only if that
-    /// fails too.
-    pub fn write(&mut self, claim: Claim) -> Result<(), StoreError> {
+    /// Writes the mark. If that fails, removes the file, because an outdated mark would pass a restored log as intact.
+    /// Returns an error only if the removal fails too.
+    pub fn write(&mut self, mark: HighWaterMark) -> Result<(), StoreError> {
         let Some(path) = self.path.clone() else { return Ok(()) };
         let written = match &mut self.file {
-            Some(file) => file.write(claim),
-            None => self
-                .remove()
-                .and_then(|()| self.file.insert(Witness::open(&RealDisk, &path, true, &path)?).write(claim)),
+            Some(file) => file.write(mark),
+            None => self.remove().and_then(|()| {
+                self.file.insert(HighWaterFile::open(&RealDisk, &path, true, &path)?).write(mark)
+            }),
         };
         written.or_else(|error| {
             warn(&path, &error);
@@ -70,8 +70,8 @@ fn locate(dir: &Path, identity: &Identity) -> io::Result<PathBuf> {
     Ok(dir.join(name))
 }
 
-/// Whether the last change of the file was a write. tar, `cp -a` and rsync set the modification time afterwards, which reveals
-/// a mark that was restored together with the data directory.
+/// Returns whether the last change to the file was a write. tar, `cp -a` and rsync set the modification time
+/// afterwards, which reveals a mark that was restored together with the data directory.
 fn is_original(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|it| (it.mtime(), it.mtime_nsec()) == (it.ctime(), it.ctime_nsec()))
 }

@@ -1,4 +1,4 @@
-//! Keeps a node whose disk may have been restored from breaking the promises of Raft (`docs/restore.md`).
+//! Prevents a node whose disk may have been restored from violating Raft's guarantees (`docs/restore.md`).
 //!
 //! ```text
 //!                the log reaches the mark
@@ -7,8 +7,9 @@
 //!           └── no mark ──> Unverified ──────────────┘ a majority without this node confirms a leader
 //! ```
 //!
-//! `Continuity` sees every vote request and every append before openraft does. `rules` has the decisions, `mark` the file, `log`
-//! keeps the file current, and `recovery` starts a new era when no ordinary election is possible.
+//! `Continuity` sees every vote request and every append before openraft does. `rules` makes the decisions, `mark`
+//! manages the file, `log` keeps the file current, and `recovery` starts a new era when no ordinary election is
+//! possible.
 
 mod log;
 mod mark;
@@ -28,23 +29,23 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::state::NodeId;
-use crate::store::high_water::Claim;
+use crate::store::high_water::HighWaterMark;
 use crate::store::identity::Identity;
 use crate::store::{LogId, LogStore, StoreError, Vote};
-use crate::transport::{Append, Ballot};
+use crate::transport::{Append, RequestVote};
 use log::MarkedLog;
 use mark::MarkFile;
-use rules::{conflicts, era_of, is_founding};
+use rules::{conflicts, era_of, starts_new_era};
 
 /// The error that a leader gets for its entries until this node has verified it.
 pub(crate) const NOT_VERIFIED: &str = "the node has not verified this leader yet";
 
-/// How a node comes to its log.
+/// The origin of a node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// It has founded or joined the cluster just now, and has acknowledged nothing.
+    /// The node has just founded or joined the cluster, and has acknowledged nothing.
     New,
-    /// The log was on the disk.
+    /// The log was read from disk.
     Disk,
 }
 
@@ -53,27 +54,27 @@ pub(crate) struct Continuity {
     log: Weak<dyn LogStore>,
     /// The last entry of the snapshot that the node started with.
     snapshot: Option<LogId>,
-    promises: Mutex<Promises>,
+    acks: Mutex<AckState>,
     /// Set once a verified leader proves that this node's log belongs to a lost history.
     diverged: watch::Sender<bool>,
 }
 
-/// What this node has acknowledged, as far as it knows.
-struct Promises {
-    /// `None`: a test or benchmark that keeps no mark, and takes every log for intact.
+/// This node's record of the entries and votes that it has acknowledged.
+struct AckState {
+    /// `None` in tests and benchmarks that keep no mark and treat every log as intact.
     file: Option<MarkFile>,
-    /// The highest vote of the era for which this node knows its promises. `None`: unverified.
+    /// The highest vote in the era for which this node's acknowledgements are known. `None` if unverified.
     joined: Option<Vote>,
-    /// True for a new member until its first leader: it has no promises to forget.
+    /// True for a new member until it follows its first leader: it has no acknowledgements to lose.
     new: bool,
     /// The mark, while the log ends before it.
     missing: Option<LogId>,
     /// The end of the log and the vote, as flushed.
     last: Option<LogId>,
     vote: Option<Vote>,
-    /// By the leader's node ID: a deposed leader may be heard beside its successor.
+    /// Keyed by the leader's node ID, because messages from a deposed leader may arrive along with its successor's.
     verifying: BTreeMap<u64, Verifying>,
-    /// When a leader's entries or heartbeat were last admitted.
+    /// The time when an append or heartbeat from a leader was last admitted.
     led_at: Instant,
 }
 
@@ -98,9 +99,9 @@ impl Continuity {
         let (last, mut vote) = (bounds.last.max(snapshot), bounds.vote);
         let (file, mark) = match mark_dir.map(|dir| MarkFile::open(dir, identity)) {
             Some((file, mark)) => (Some(file), mark.unwrap_or_default()),
-            None => (None, Claim { last, vote }),
+            None => (None, HighWaterMark { last, vote }),
         };
-        if let Some(marked) = mark.vote.filter(|_| mark.vote > vote && !Mutant::LostVote.lives()) {
+        if let Some(marked) = mark.vote.filter(|_| mark.vote > vote && !Mutant::LostVote.is_injected()) {
             let (done, saved) = oneshot::channel();
             log.save_vote(marked, Box::new(move |result| drop(done.send(result))));
             let dropped =
@@ -108,7 +109,7 @@ impl Continuity {
             saved.await.map_err(dropped)??;
             vote = Some(marked);
         }
-        let promises = Promises {
+        let acks = AckState {
             new: origin == Origin::New || (file.is_none() && vote.is_none()),
             file,
             joined: mark.vote,
@@ -118,7 +119,7 @@ impl Continuity {
             verifying: BTreeMap::new(),
             led_at: Instant::now(),
         };
-        match promises.integrity() {
+        match acks.integrity() {
             Integrity::Behind { mark, .. } => tracing::warn!(
                 acknowledged = %mark,
                 last = last.map(|last| last.index),
@@ -133,71 +134,71 @@ impl Continuity {
             node: identity.node,
             log: Arc::downgrade(&log),
             snapshot,
-            promises: Mutex::new(promises),
+            acks: Mutex::new(acks),
             diverged: watch::Sender::new(false),
         });
         Ok((continuity.clone(), Arc::new(MarkedLog { log, continuity })))
     }
 
     pub fn integrity(&self) -> Integrity {
-        self.promises().integrity()
+        self.acks().integrity()
     }
 
-    /// Whether this node may be a candidate in an ordinary election.
+    /// Returns whether this node may be a candidate in an ordinary election.
     pub fn may_campaign(&self) -> bool {
-        let promises = self.promises();
-        promises.integrity().may_elect(promises.last)
+        let acks = self.acks();
+        acks.integrity().may_elect(acks.last)
     }
 
-    /// Whether this node may send `ballot`: a real vote request that `recovery` has begun, or an ordinary one.
-    pub fn may_request_vote(&self, ballot: &Ballot) -> bool {
-        is_founding(ballot) || self.may_campaign()
+    /// Returns whether this node may send `request`, which either starts a new era (`recovery`) or is an ordinary vote
+    /// request.
+    pub fn may_request_vote(&self, request: &RequestVote) -> bool {
+        starts_new_era(request) || self.may_campaign()
     }
 
-    /// Whether openraft may judge `ballot`. If not, the vote is refused.
-    pub fn admits_ballot(&self, ballot: &Ballot) -> bool {
+    /// Returns whether `request` may be passed to openraft. If not, the vote is refused.
+    pub fn admits_vote_request(&self, request: &RequestVote) -> bool {
         let integrity = self.integrity();
-        let allowed = match ballot.marked {
-            true => is_founding(ballot) || integrity.may_elect(ballot.last) || self.promises().new,
-            false => integrity.may_elect_unmarked(ballot.last),
+        let allowed = match request.marked {
+            true => starts_new_era(request) || integrity.may_elect(request.last) || self.acks().new,
+            false => integrity.may_elect_unmarked(request.last),
         };
         allowed && !*self.diverged.borrow()
     }
 
-    /// To be called when a vote was granted and flushed, before the answer leaves.
-    pub fn granted(&self, ballot: &Ballot) -> Result<(), StoreError> {
-        if is_founding(ballot) { self.update(|promises| promises.join(ballot.vote, None)) } else { Ok(()) }
+    /// Records a granted vote. Must be called after the vote is flushed and before the response is sent.
+    pub fn record_grant(&self, request: &RequestVote) -> Result<(), StoreError> {
+        if starts_new_era(request) { self.update(|acks| acks.join(request.vote, None)) } else { Ok(()) }
     }
 
-    /// Whether openraft may see `append`.
+    /// Checks whether `append` may be passed to openraft.
     pub fn admit_append(&self, append: &Append) -> Result<(), String> {
-        let mut promises = self.promises();
+        let mut acks = self.acks();
         let era = era(append.vote.term);
-        if promises.era() != Some(era) && !*self.diverged.borrow() {
-            let mark = promises.verify(append).ok_or(NOT_VERIFIED)?;
+        if acks.era() != Some(era) && !*self.diverged.borrow() {
+            let mark = acks.verify(append).ok_or(NOT_VERIFIED)?;
             // A vote in a later era would depose a leader that a majority follows.
-            if promises.vote.is_some_and(|vote| self::era(vote.term) > era) {
+            if acks.vote.is_some_and(|vote| self::era(vote.term) > era) {
                 self.diverged.send_replace(true);
             } else {
-                promises.join(append.vote, mark);
-                promises.write().map_err(|error| error.to_string())?;
+                acks.join(append.vote, mark);
+                acks.write().map_err(|error| error.to_string())?;
             }
         }
-        let current = Some(append.vote) >= promises.vote;
+        let current = Some(append.vote) >= acks.vote;
         if current {
-            promises.led_at = Instant::now();
+            acks.led_at = Instant::now();
         }
-        drop(promises);
+        drop(acks);
         let ids = append.previous.into_iter().chain(append.entries.iter().map(|entry| entry.id));
         self.check_history(era, ids.filter(|_| current))
     }
 
-    /// Whether openraft may install the snapshot of `leader` that ends with `last`.
+    /// Checks whether openraft may install the snapshot from `leader` that ends with `last`.
     pub fn admit_snapshot(&self, leader: Vote, last: Option<LogId>) -> Result<(), String> {
-        let (era, promises) = (era(leader.term), self.promises());
-        let (verified, current) =
-            (promises.new || promises.era() == Some(era), Some(leader) >= promises.vote);
-        drop(promises);
+        let (era, acks) = (era(leader.term), self.acks());
+        let (verified, current) = (acks.new || acks.era() == Some(era), Some(leader) >= acks.vote);
+        drop(acks);
         if !verified {
             return Err(NOT_VERIFIED.into());
         }
@@ -222,34 +223,34 @@ impl Continuity {
         let _ = self.diverged.subscribe().wait_for(|diverged| *diverged).await;
     }
 
-    /// The end of the log, flushed or not.
+    /// Returns the end of the log, flushed or not.
     pub fn last(&self) -> Option<LogId> {
         self.log.upgrade().and_then(|log| log.bounds().last)
     }
 
-    /// Removes the mark for good: the log that it describes is about to be deleted.
+    /// Permanently removes the mark, because the log that it describes is about to be deleted.
     pub fn remove_mark(&self) -> Result<(), StoreError> {
-        self.promises().file.take().map_or(Ok(()), |mut file| file.remove())
+        self.acks().file.take().map_or(Ok(()), |mut file| file.remove())
     }
 
-    fn update(&self, change: impl FnOnce(&mut Promises)) -> Result<(), StoreError> {
-        let mut promises = self.promises();
-        change(&mut promises);
-        promises.write()
+    fn update(&self, change: impl FnOnce(&mut AckState)) -> Result<(), StoreError> {
+        let mut acks = self.acks();
+        change(&mut acks);
+        acks.write()
     }
 
     /// Returns the time since a leader last contacted this node.
     pub fn since_leader_contact(&self) -> std::time::Duration {
-        self.promises().led_at.elapsed()
+        self.acks().led_at.elapsed()
     }
 
-    fn promises(&self) -> MutexGuard<'_, Promises> {
-        self.promises.lock().unwrap_or_else(PoisonError::into_inner)
+    fn acks(&self) -> MutexGuard<'_, AckState> {
+        self.acks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Promises {
-    /// The era in which this node may take part: the one that it has joined, unless its vote has moved on.
+impl AckState {
+    /// Returns the era in which this node may take part: the one that it joined, unless its vote is in a later era.
     fn era(&self) -> Option<u64> {
         let joined = era(self.joined?.term);
         self.vote.is_none_or(|vote| era(vote.term) <= joined).then_some(joined)
@@ -264,7 +265,8 @@ impl Promises {
         }
     }
 
-    /// Joins the era of `vote`, unless this node takes part in it already. `mark`: what it may have acknowledged there.
+    /// Joins the era of `vote`, unless already in it. `mark` is the last entry that this node may have acknowledged
+    /// there.
     fn join(&mut self, vote: Vote, mark: Option<LogId>) {
         if self.era() != Some(era(vote.term)) {
             (self.joined, self.missing, self.new) = (Some(vote), mark, false);
@@ -272,19 +274,19 @@ impl Promises {
         }
     }
 
-    /// Returns the mark once the sender of `append` is known to have all that this node ever acknowledged: a majority has
-    /// confirmed it, and committed its log, since this node first heard it. This node has refused it meanwhile, so that
-    /// majority consists of others.
+    /// Returns the mark once the sender of `append` is known to have every entry that this node ever acknowledged. That
+    /// is the case when, since its first message, a majority has confirmed the sender and committed its log. This node
+    /// refused the sender during that time, so the majority consists of other nodes.
     fn verify(&mut self, append: &Append) -> Option<Option<LogId>> {
         if self.new {
             return Some(None);
         }
         // A release without marks gives no proof.
         let Some(proof) = append.proof else { return Some(append.committed) };
-        let heard = Verifying { leader: append.vote, sent_at: proof.sent_at, last: proof.last };
-        let first = *self.verifying.entry(append.vote.node).or_insert(heard);
+        let received = Verifying { leader: append.vote, sent_at: proof.sent_at, last: proof.last };
+        let first = *self.verifying.entry(append.vote.node).or_insert(received);
         if first.leader != append.vote {
-            self.verifying.insert(append.vote.node, heard);
+            self.verifying.insert(append.vote.node, received);
             return None;
         }
         (proof.confirmed_at > Some(first.sent_at) && append.committed >= first.last).then_some(first.last)
@@ -298,7 +300,7 @@ impl Promises {
         if let Some(vote) = self.vote.filter(|vote| era(vote.term) == era(joined.term)) {
             *joined = vote.max(*joined);
         }
-        let claim = Claim { last: self.last.max(self.missing), vote: self.joined };
+        let claim = HighWaterMark { last: self.last.max(self.missing), vote: self.joined };
         self.file.as_mut().map_or(Ok(()), |file| file.write(claim))
     }
 }

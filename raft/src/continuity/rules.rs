@@ -1,11 +1,11 @@
-//! Which votes count after a disk may have been restored, and when a new era is due. Pure functions; `testbed`'s restore model
-//! checks the same rules.
+//! Decides which votes count after a disk may have been restored, and when a new era is due. The functions are pure;
+//! `testbed`'s restore model checks the same rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::NodeId;
 use crate::store::LogId;
-use crate::transport::Ballot;
+use crate::transport::RequestVote;
 use crate::types::Integrity;
 
 /// The low bits of a term, which count elections within an era.
@@ -14,7 +14,7 @@ const ELECTION_BITS: u32 = 20;
 /// Eras come from the clock up to this Unix time (the year 2106), so that a term fits the 53 bits of a JSON number.
 const CLOCK_ERA_MAX: u64 = 1 << 32;
 
-/// The era that `term` belongs to.
+/// Returns the era that `term` belongs to.
 pub const fn era(term: u64) -> u64 {
     term >> ELECTION_BITS
 }
@@ -23,12 +23,13 @@ pub const fn first_term(era: u64) -> u64 {
     era << ELECTION_BITS
 }
 
-/// The era of a log that ends with `last`.
+/// Returns the era of a log that ends with `last`.
 pub fn era_of(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| era(last.term))
 }
 
-/// An era above `known` that no lost history has used: the clock provides that, and `random` if the clock is behind.
+/// Returns an era above `known` that no lost history has used. It is derived from the clock, or from `random` if the
+/// clock is behind.
 pub fn next_era(known: u64, unix_seconds: u64, random: u16) -> u64 {
     match (known + 1..CLOCK_ERA_MAX).contains(&unix_seconds) {
         true => unix_seconds,
@@ -36,18 +37,19 @@ pub fn next_era(known: u64, unix_seconds: u64, random: u16) -> u64 {
     }
 }
 
-/// Whether the winner of this ballot starts a new era.
-pub(super) fn is_founding(ballot: &Ballot) -> bool {
-    era(ballot.vote.term) > era_of(ballot.last)
+/// Returns whether the winner of this election starts a new era.
+pub(super) fn starts_new_era(request: &RequestVote) -> bool {
+    era(request.vote.term) > era_of(request.last)
 }
 
-/// Whether a leader's log that contains `theirs` lacks our committed entry `ours`. In one log, IDs and indexes have one order.
+/// Returns whether a leader's log that contains `theirs` lacks the local committed entry `ours`. Within one log, IDs
+/// and indexes have the same order.
 pub(super) fn conflicts(theirs: LogId, ours: LogId) -> bool {
     theirs.index.cmp(&ours.index) != theirs.cmp(&ours)
 }
 
 impl Integrity {
-    /// Whether a node may take part in the ordinary election of a candidate whose log ends with `last`.
+    /// Returns whether a node may take part in the ordinary election of a candidate whose log ends with `last`.
     pub(super) fn may_elect(self, last: Option<LogId>) -> bool {
         match self {
             Integrity::Intact { era } => era == era_of(last),
@@ -56,7 +58,7 @@ impl Integrity {
         }
     }
 
-    /// The same for a candidate of a release without marks, which cannot start an era: only known losses count.
+    /// Like `may_elect`, for a candidate whose release has no marks and cannot start an era. Only known losses count.
     pub(super) fn may_elect_unmarked(self, last: Option<LogId>) -> bool {
         self.mark() <= last
     }
@@ -73,7 +75,7 @@ impl Integrity {
 #[derive(Clone, Copy, Debug)]
 pub struct Polled {
     pub last: Option<LogId>,
-    /// `None`: it runs a release without marks.
+    /// `None` if the voter runs a release without marks.
     pub integrity: Option<Integrity>,
     pub granted: bool,
 }
@@ -88,7 +90,7 @@ impl Polled {
     }
 }
 
-/// What follows from a poll.
+/// The conclusion from a poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlook {
     /// No majority would vote for this node, or an ordinary election is possible.
@@ -99,7 +101,7 @@ pub enum Outlook {
     NewEra { rank: u32 },
 }
 
-/// Decides for `me`, whose own answer is in `polled`. `voters` has two sets during a membership change.
+/// Evaluates a poll for `me`, whose own answer is in `polled`. `voters` has two sets during a membership change.
 pub fn outlook(me: NodeId, voters: &[BTreeSet<NodeId>], polled: &BTreeMap<NodeId, Polled>) -> Outlook {
     let majority = |counts: &dyn Fn(Option<&Polled>) -> bool| {
         voters.iter().all(|set| 2 * set.iter().filter(|node| counts(polled.get(node))).count() > set.len())
@@ -167,7 +169,7 @@ mod tests {
                 NewEra { rank: 1 },
             ),
             (
-                "two are restored, the third has it all",
+                "two are restored, the third is complete",
                 3,
                 &[(5, behind(9)), (5, behind(9)), (9, INTACT)],
                 Wait,

@@ -1,4 +1,4 @@
-//! One node's real log and mark, with the messages of the others written by hand.
+//! Tests with one node's real log and mark, and scripted messages from the other nodes.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::metrics::Timings;
 use crate::state::ClusterId;
 use crate::store::identity::{DataDir, Phase};
-use crate::store::{DiskLog, Done, Engine, Entry, Payload, Peer};
+use crate::store::{Completion, DiskLog, Engine, Entry, Payload, Peer};
 use crate::transport::LeaderProof;
 
 const LEADER: Vote = Vote { term: 3, node: 2, committed: true };
@@ -24,18 +24,23 @@ fn id(index: u64) -> LogId {
     LogId { term: LEADER.term, node: LEADER.node, index }
 }
 
-fn ballot(term: u64, last: LogId) -> Ballot {
-    Ballot { vote: Vote { term, node: 3, committed: false }, last: Some(last), transfer: false, marked: true }
+fn vote_request(term: u64, last: LogId) -> RequestVote {
+    RequestVote {
+        vote: Vote { term, node: 3, committed: false },
+        last: Some(last),
+        transfer: false,
+        marked: true,
+    }
 }
 
-/// A heartbeat of a leader whose log ends with `last` and is committed.
+/// Returns a heartbeat from a leader whose log ends with `last` and is fully committed.
 fn heartbeat(vote: Vote, last: LogId, sent_at: u64, confirmed_at: u64) -> Append {
     let proof = Some(LeaderProof { sent_at, confirmed_at: Some(confirmed_at), last: Some(last) });
     Append { vote, previous: Some(last), entries: Vec::new(), committed: Some(last), proof }
 }
 
 impl Host {
-    /// A node that has acknowledged entries 0 to 9, and whose directory `copy` was made after entry 4.
+    /// Returns a host whose node has acknowledged entries 0 to 9, and whose directory `copy` was made after entry 4.
     async fn with_copy() -> Host {
         let host = Host(tempfile::tempdir().unwrap());
         let node = host.start(Origin::New).await;
@@ -59,12 +64,12 @@ impl Host {
     }
 
     async fn start(&self, origin: Origin) -> Running {
-        let dir = DataDir::take(&self.path("data"), None).unwrap();
+        let dir = DataDir::acquire(&self.path("data"), None).unwrap();
         let (cluster, cluster_name, me) = (ClusterId([1; 16]), "c".into(), Peer::default());
         let identity = Identity { cluster, cluster_name, node: NodeId(1), me, phase: Phase::Joining };
-        let vault = Arc::new(dir.bind(&identity).unwrap());
+        let keyring = Arc::new(dir.bind(&identity).unwrap());
         let log = Arc::new(
-            DiskLog::open(&dir, &identity, vault, Arc::new(Timings::default()), Engine::Wal).unwrap(),
+            DiskLog::open(&dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal).unwrap(),
         );
         let opened = Continuity::open(Some(&self.path("run")), &identity, origin, log, None).await;
         let (continuity, log) = opened.unwrap();
@@ -72,8 +77,8 @@ impl Host {
     }
 }
 
-/// Copies as an archiver does, which gives each file an earlier modification time. No `cp`: until its `exec`, a child process
-/// would hold the directory locks of all other tests.
+/// Copies like an archiver, giving each file an earlier modification time. Does not run `cp`, because until its `exec`
+/// a child process would hold the directory locks of all other tests.
 fn copy_tree(from: &Path, to: &Path) {
     if from.is_dir() {
         std::fs::create_dir(to).unwrap();
@@ -87,7 +92,7 @@ fn copy_tree(from: &Path, to: &Path) {
 }
 
 impl Running {
-    async fn flush(&self, operation: impl FnOnce(Done)) {
+    async fn flush(&self, operation: impl FnOnce(Completion)) {
         let (done, flushed) = oneshot::channel();
         operation(Box::new(move |result| drop(done.send(result))));
         flushed.await.unwrap().unwrap();
@@ -120,11 +125,11 @@ async fn restored_node_votes_by_its_mark_until_it_has_caught_up() {
         Integrity::Behind { era: 0, mark: id(9) },
         "also after a restart"
     );
-    assert_eq!(node.log.bounds().vote, Some(LEADER), "the vote is back");
+    assert_eq!(node.log.bounds().vote, Some(LEADER), "the vote is restored");
     assert!(!node.continuity.may_campaign());
     for marked in [true, false] {
-        assert!(!node.continuity.admits_ballot(&Ballot { marked, ..ballot(4, id(8)) }));
-        assert!(node.continuity.admits_ballot(&Ballot { marked, ..ballot(4, id(9)) }));
+        assert!(!node.continuity.admits_vote_request(&RequestVote { marked, ..vote_request(4, id(8)) }));
+        assert!(node.continuity.admits_vote_request(&RequestVote { marked, ..vote_request(4, id(9)) }));
     }
     node.append(7..10).await;
     assert!(node.continuity.may_campaign());
@@ -135,7 +140,9 @@ async fn rebooted_node_follows_only_a_leader_confirmed_without_it() {
     let host = Host::with_copy().await;
     std::fs::remove_dir_all(host.path("run")).unwrap();
     let node = host.start(Origin::Disk).await;
-    assert!(!node.continuity.may_campaign() && !node.continuity.admits_ballot(&ballot(4, id(99))));
+    assert!(
+        !node.continuity.may_campaign() && !node.continuity.admits_vote_request(&vote_request(4, id(99)))
+    );
     assert!(node.continuity.admit_snapshot(LEADER, Some(id(12))).is_err());
     for (sent_at, confirmed_at) in [(100, 90), (200, 90), (300, 100)] {
         assert!(node.continuity.admit_append(&heartbeat(LEADER, id(12), sent_at, confirmed_at)).is_err());
@@ -155,14 +162,14 @@ async fn mark_restored_with_the_data_directory_is_rejected() {
 }
 
 #[tokio::test]
-async fn new_era_that_lacks_committed_entries_condemns_the_log() {
+async fn new_era_without_committed_entries_marks_log_diverged() {
     let host = Host::with_copy().await;
     let node = host.start(Origin::Disk).await;
     node.log.save_committed(Some(id(9)));
-    let founding = ballot(first_term(7) + 1, id(9));
-    assert!(node.continuity.admits_ballot(&founding));
-    node.continuity.granted(&founding).unwrap();
-    assert!(!node.continuity.may_campaign(), "its log is not of the new era yet");
+    let founding = vote_request(first_term(7) + 1, id(9));
+    assert!(node.continuity.admits_vote_request(&founding));
+    node.continuity.record_grant(&founding).unwrap();
+    assert!(!node.continuity.may_campaign(), "its log is not in the new era yet");
 
     let leader = Vote { committed: true, ..founding.vote };
     let entry = |index| LogId { term: leader.term, node: leader.node, index };

@@ -1,4 +1,4 @@
-//! The newcomer asks a member to be taken in.
+//! The joining node's side of the join protocol.
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::state::{NewMember, NodeId};
 use crate::store::Peer;
 use crate::transport::ALPN_JOIN;
 
-/// How long connecting and the handshake may take. The answer may take longer: a commit is behind it.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout for connecting, and for the handshake. The response may take longer, because it waits for a commit.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who asks, with what.
+/// The joining node's attributes, key and token.
 #[derive(Debug)]
 pub struct Applicant<'a> {
     pub me: &'a NewMember,
@@ -32,23 +32,23 @@ pub struct Applicant<'a> {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    #[error("{address} cannot be reached: {why}")]
+    #[error("cannot reach {address}: {why}")]
     Unreachable { address: String, why: String },
     #[error("{address} does not belong to the cluster that the token is for")]
     OtherCluster { address: String },
-    #[error("{address} speaks no TLS that leads to a join: {why}")]
+    #[error("TLS handshake with {address} failed: {why}")]
     Tls { address: String, why: String },
-    #[error("the cluster refuses: {why}")]
+    #[error("the cluster refused the join: {why}")]
     Refused { kind: RefusalKind, why: String },
-    #[error("the connection to {address} broke before the answer: {why}")]
+    #[error("the connection to {address} failed before the response: {why}")]
     Broken { address: String, why: String },
-    #[error("the answer of {address} makes no sense: {why}")]
-    Nonsense { address: String, why: String },
+    #[error("invalid response from {address}: {why}")]
+    InvalidResponse { address: String, why: String },
 }
 
 impl JoinError {
-    /// Asking again, with the same key, may have another outcome soon.
-    pub fn is_passing(&self) -> bool {
+    /// Returns whether a retry with the same key may succeed soon.
+    pub fn is_transient(&self) -> bool {
         match self {
             JoinError::Refused { kind, .. } => matches!(kind, RefusalKind::NoQuorum | RefusalKind::Later),
             JoinError::Broken { .. } => true,
@@ -57,39 +57,43 @@ impl JoinError {
     }
 }
 
-/// Asks the member at `address` once. It is safe to ask again with the same key.
-pub async fn ask(address: &str, it: &Applicant<'_>, within: Duration) -> Result<Admission, JoinError> {
-    let config = pin::client_config(it.token.authority, ALPN_JOIN)
+/// Sends one join request to the member at `address`. It is safe to retry with the same key.
+pub async fn request_admission(
+    address: &str,
+    applicant: &Applicant<'_>,
+    timeout: Duration,
+) -> Result<Admission, JoinError> {
+    let config = pin::client_config(applicant.token.ca_fingerprint, ALPN_JOIN)
         .map_err(|error| JoinError::Tls { address: address.to_owned(), why: error.to_string() })?;
     let unreachable = |why: String| JoinError::Unreachable { address: address.to_owned(), why };
-    let tcp = match tokio::time::timeout(CONNECT_WITHIN, TcpStream::connect(address)).await {
+    let tcp = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Ok(connected) => connected.map_err(|error| unreachable(error.to_string()))?,
-        Err(_) => return Err(unreachable(format!("no answer within {CONNECT_WITHIN:?}"))),
+        Err(_) => return Err(unreachable(format!("no response within {CONNECT_TIMEOUT:?}"))),
     };
     let handshake = TlsConnector::from(Arc::new(config)).connect(pin::any_member(), tcp);
-    let stream = match tokio::time::timeout(CONNECT_WITHIN, handshake).await {
+    let stream = match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
         Ok(stream) => stream.map_err(|error| handshake_error(address, &error))?,
-        Err(_) => return Err(unreachable(format!("no handshake within {CONNECT_WITHIN:?}"))),
+        Err(_) => return Err(unreachable(format!("no handshake within {CONNECT_TIMEOUT:?}"))),
     };
-    ask_over(stream, address, it, within).await
+    request_admission_over(stream, address, applicant, timeout).await
 }
 
-/// Asks the member at the other end of `stream`, who has proved to be one.
-pub async fn ask_over(
+/// Sends a join request over `stream`, whose peer is already authenticated as a member.
+pub async fn request_admission_over(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     address: &str,
-    it: &Applicant<'_>,
-    within: Duration,
+    applicant: &Applicant<'_>,
+    timeout: Duration,
 ) -> Result<Admission, JoinError> {
     let request = Request {
         version: VERSION,
-        token: it.token.id.0,
-        secret: it.token.secret.as_bytes().to_vec(),
-        name: it.me.name.clone(),
-        address: it.me.address.clone(),
-        software: it.me.software.clone(),
-        speaks: it.me.speaks,
-        public_key: it.key.public().as_bytes().to_vec(),
+        token: applicant.token.id.0,
+        secret: applicant.token.secret.as_bytes().to_vec(),
+        name: applicant.me.name.clone(),
+        address: applicant.me.address.clone(),
+        software: applicant.me.software.clone(),
+        speaks: applicant.me.max_version,
+        public_key: applicant.key.public().as_bytes().to_vec(),
     };
     let exchange = async {
         let sent = message::send(&mut stream, &request).await;
@@ -98,33 +102,35 @@ pub async fn ask_over(
         message::receive::<Answer>(&mut stream).await
     };
     let broken = |why: String| JoinError::Broken { address: address.to_owned(), why };
-    let answer = match tokio::time::timeout(within, exchange).await {
+    let answer = match tokio::time::timeout(timeout, exchange).await {
         Ok(answer) => answer.map_err(|error| broken(error.to_string()))?,
-        Err(_) => return Err(broken(format!("no answer within {within:?}"))),
+        Err(_) => return Err(broken(format!("no response within {timeout:?}"))),
     };
     match answer.outcome {
-        Some(Outcome::Admitted(admitted)) => {
-            admission(it, admitted).map_err(|why| JoinError::Nonsense { address: address.to_owned(), why })
-        }
+        Some(Outcome::Admitted(admitted)) => admission(applicant, admitted)
+            .map_err(|why| JoinError::InvalidResponse { address: address.to_owned(), why }),
         Some(Outcome::Refused(refused)) => {
             Err(JoinError::Refused { kind: RefusalKind::from_number(refused.kind), why: refused.why })
         }
-        None => Err(JoinError::Nonsense { address: address.to_owned(), why: "it is empty".into() }),
+        None => Err(JoinError::InvalidResponse {
+            address: address.to_owned(),
+            why: "the response is empty".into(),
+        }),
     }
 }
 
-/// What we were given must be what we asked for.
-fn admission(it: &Applicant<'_>, admitted: message::Admitted) -> Result<Admission, String> {
-    let message::Admitted { cluster_name, node, certificate, authority } = admitted;
-    if pki::fingerprint(&authority) != it.token.authority {
-        return Err("it names another authority than the token".into());
+/// Checks that the admission matches the request.
+fn admission(applicant: &Applicant<'_>, admitted: message::Admitted) -> Result<Admission, String> {
+    let message::Admitted { cluster_name, node, certificate, authority: ca_certificate } = admitted;
+    if pki::fingerprint(&ca_certificate) != applicant.token.ca_fingerprint {
+        return Err("the CA certificate does not match the token".into());
     }
-    let credentials = Credentials { authority, certificate, key: it.key.to_pkcs8() };
+    let credentials = Credentials { ca_certificate, certificate, key: applicant.key.to_pkcs8() };
     let subject = credentials.subject().map_err(|error| error.to_string())?;
-    if subject.node != NodeId(node) || subject.key != it.key.public().hash() {
+    if subject.node != NodeId(node) || subject.key != applicant.key.public().hash() {
         return Err("the certificate is for another node or another key".into());
     }
-    let me = Peer { name: it.me.name.clone(), address: it.me.address.clone() };
+    let me = Peer { name: applicant.me.name.clone(), address: applicant.me.address.clone() };
     Ok(Admission { cluster: subject.cluster, cluster_name, node: subject.node, me, credentials })
 }
 
@@ -134,6 +140,9 @@ fn handshake_error(address: &str, error: &io::Error) -> JoinError {
     match inner {
         Some(rustls::Error::InvalidCertificate(_)) => JoinError::OtherCluster { address },
         Some(inner) => JoinError::Tls { address, why: inner.to_string() },
-        None => JoinError::Tls { address, why: format!("{error}; it may be no member of a cluster itself") },
+        None => JoinError::Tls {
+            address,
+            why: format!("{error}; that node may not be a member of a cluster yet"),
+        },
     }
 }

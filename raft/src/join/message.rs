@@ -1,5 +1,5 @@
-//! What a newcomer and a member say to each other: one request, one answer, each behind its length (four octets,
-//! big-endian). A tag is never used again.
+//! The messages of the join protocol: one request and one response, each prefixed with its length (four octets,
+//! big-endian). Tags are never reused.
 
 use std::io;
 
@@ -7,10 +7,10 @@ use crypto::Secret;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Of this protocol.
+/// The version of the join protocol.
 pub const VERSION: u32 = 1;
 
-/// Octets of a request, and of an answer.
+/// The maximum length of a request or response, in bytes.
 const LEN_MAX: usize = 16 * 1024;
 
 #[derive(Clone, PartialEq, Message)]
@@ -29,7 +29,7 @@ pub struct Request {
     pub software: String,
     #[prost(uint32, tag = "7")]
     pub speaks: u32,
-    /// A point of P-256, uncompressed.
+    /// An uncompressed P-256 point.
     #[prost(bytes = "vec", tag = "8")]
     pub public_key: Vec<u8>,
 }
@@ -54,10 +54,10 @@ pub struct Admitted {
     pub cluster_name: String,
     #[prost(uint64, tag = "2")]
     pub node: u64,
-    /// DER; the id of the cluster stands in it.
+    /// The node's certificate in DER. It contains the cluster id.
     #[prost(bytes = "vec", tag = "3")]
     pub certificate: Vec<u8>,
-    /// DER.
+    /// The CA certificate in DER.
     #[prost(bytes = "vec", tag = "4")]
     pub authority: Vec<u8>,
 }
@@ -66,22 +66,22 @@ pub struct Admitted {
 pub struct Refused {
     #[prost(uint32, tag = "1")]
     pub kind: u32,
-    /// For people.
+    /// The reason, for display.
     #[prost(string, tag = "2")]
     pub why: String,
 }
 
-/// What a refused newcomer can do about it.
+/// The kind of a refusal, which determines whether to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum RefusalKind {
-    /// Asking again is of no use.
+    /// A retry will not help.
     Final = 1,
-    /// Nothing was decided for want of a leader or a majority.
+    /// Nothing was decided, because there is no leader or no majority.
     NoQuorum = 2,
-    /// Not yet: asking again soon may help.
+    /// A retry may succeed soon.
     Later = 3,
-    /// Its program does not speak the cluster's version.
+    /// The joining node does not support the cluster version.
     TooOld = 4,
 }
 
@@ -93,7 +93,7 @@ impl RefusalKind {
 }
 
 pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> io::Result<()> {
-    // It may hold the secret of a token.
+    // The message may contain a token's secret.
     let body = Secret::from(message.encode_to_vec());
     stream.write_all(&(body.len() as u32).to_be_bytes()).await?;
     stream.write_all(body.as_bytes()).await?;
@@ -103,12 +103,12 @@ pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Message
 pub async fn receive<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<M> {
     let len = stream.read_u32().await? as usize;
     if len > LEN_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message longer than any"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the message is too long"));
     }
     let mut body = vec![0; len];
     stream.read_exact(&mut body).await?;
     let body = Secret::from(body);
-    M::decode(body.as_bytes()).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "no message of ours"))
+    M::decode(body.as_bytes()).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "malformed message"))
 }
 
 #[cfg(test)]
@@ -128,8 +128,8 @@ mod tests {
             speaks: 1,
             public_key: vec![4; 65],
         };
-        let octets = golden::same("join/request.v1.bin", &request.encode_to_vec());
-        assert_eq!(Request::decode(octets.as_slice()), Ok(request));
+        let bytes = golden::same("join/request.v1.bin", &request.encode_to_vec());
+        assert_eq!(Request::decode(bytes.as_slice()), Ok(request));
         let (certificate, authority) = (vec![5; 40], vec![6; 50]);
         let admitted = Admitted { cluster_name: "lyon".into(), node: 300, certificate, authority };
         let refused = Refused { kind: RefusalKind::TooOld as u32, why: "too old".into() };
@@ -137,8 +137,8 @@ mod tests {
             [("admitted", Outcome::Admitted(admitted)), ("refused", Outcome::Refused(refused))]
         {
             let answer = Answer { outcome: Some(outcome) };
-            let octets = golden::same(&format!("join/{name}.v1.bin"), &answer.encode_to_vec());
-            assert_eq!(Answer::decode(octets.as_slice()), Ok(answer), "{name}");
+            let bytes = golden::same(&format!("join/{name}.v1.bin"), &answer.encode_to_vec());
+            assert_eq!(Answer::decode(bytes.as_slice()), Ok(answer), "{name}");
         }
     }
 }

@@ -1,20 +1,20 @@
-//! How a node gets into a cluster.
+//! The protocol by which a node joins a cluster.
 //!
 //! ```text
-//!   newcomer                                        any member
-//!     token: authority's hash, id, secret
+//!   joining node                                    any member
+//!     token: CA hash, id, secret
 //!     TLS 1.3, ALPN pontoon-join/1  ────────────────>
-//!     <──────────── its chain ends with the authority's certificate: the hash must be the token's
-//!     Request: id, secret, name, address, release, key ─>  token good? name free? ── AddMember ──> log
-//!     <──────────── Admitted: node id (the log index), certificate, members
-//!     binds its directory, starts as a learner  <──── the leader replicates, compares digests, gives it a vote
+//!     <──────────── the chain ends with the CA certificate, whose hash must match the token
+//!     Request: id, secret, name, address, release, key ─>  token valid? name free? ── AddMember ──> log
+//!     <──────────── Admitted: node id (the log index), certificate, CA certificate
+//!     binds its directory, starts as a learner  <──── the leader replicates, compares digests, promotes it
 //! ```
 //!
-//! The secret is sent as it is: only who holds a key that the pinned authority has signed can read it, and who holds
-//! one is a member and has the secret's hash and the authority's key anyway.
+//! The secret is sent unhashed inside TLS. Only the holder of a key signed by the pinned CA can read it, and such a
+//! holder is a member, which already has the secret's hash and the CA key.
 //!
-//! Every step may be cut off and done again. The newcomer keeps its key on disk before it asks; the cluster knows it by
-//! that key, gives it the same id again, and takes no second use of the token.
+//! Every step can be interrupted and repeated. The joining node stores its key before the request. The cluster
+//! recognizes that key, returns the same id, and does not use the token again.
 
 mod client;
 pub(crate) mod message;
@@ -22,7 +22,7 @@ mod pin;
 mod server;
 mod token;
 
-pub use client::{Applicant, JoinError, ask, ask_over};
+pub use client::{Applicant, JoinError, request_admission, request_admission_over};
 pub use message::RefusalKind;
-pub use server::Door;
+pub use server::JoinServer;
 pub use token::{JoinToken, TokenError};

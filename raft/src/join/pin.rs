@@ -1,4 +1,4 @@
-//! The newcomer's side of trust: the chain must lead to the authority whose hash the token pins, whatever node answers.
+//! Server authentication for a joining node: any node is accepted whose chain leads to the CA that the token pins.
 
 use std::sync::Arc;
 
@@ -12,19 +12,19 @@ use webpki::{EndEntityCert, KeyUsage};
 use crate::pki;
 use crate::pki::PkiError;
 
-/// In the greeting, where a name must stand. Which member answers does not matter.
+/// A placeholder for the TLS server name, since any member may respond.
 const ANY_MEMBER: &str = "join.pontoon";
 
 #[derive(Debug)]
-struct Pinned {
-    authority: [u8; 32],
+struct PinnedVerifier {
+    ca_fingerprint: [u8; 32],
     provider: Arc<CryptoProvider>,
 }
 
-/// TLS towards a member of the cluster of `authority`.
-pub fn client_config(authority: [u8; 32], alpn: &[u8]) -> Result<rustls::ClientConfig, PkiError> {
+/// Returns the TLS configuration for connecting to any member of the cluster with this CA fingerprint.
+pub fn client_config(ca: [u8; 32], alpn: &[u8]) -> Result<rustls::ClientConfig, PkiError> {
     let provider = pki::provider();
-    let verifier = Arc::new(Pinned { authority, provider: provider.clone() });
+    let verifier = Arc::new(PinnedVerifier { ca_fingerprint: ca, provider: provider.clone() });
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(|error| PkiError::Tls(error.to_string()))?
@@ -39,7 +39,7 @@ pub fn any_member() -> ServerName<'static> {
     ServerName::try_from(ANY_MEMBER).expect("a DNS name")
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -49,12 +49,12 @@ impl ServerCertVerifier for Pinned {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let bad = |error: CertificateError| rustls::Error::InvalidCertificate(error);
-        let authority = intermediates
+        let ca = intermediates
             .iter()
-            .find(|certificate| pki::fingerprint(certificate) == self.authority)
+            .find(|certificate| pki::fingerprint(certificate) == self.ca_fingerprint)
             .ok_or_else(|| bad(CertificateError::UnknownIssuer))?;
         let encoding = |_| bad(CertificateError::BadEncoding);
-        let anchor = webpki::anchor_from_trusted_cert(authority).map_err(encoding)?;
+        let anchor = webpki::anchor_from_trusted_cert(ca).map_err(encoding)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
         EndEntityCert::try_from(end_entity)
             .map_err(encoding)?

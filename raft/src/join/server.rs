@@ -1,7 +1,8 @@
-//! A member takes a newcomer in: judges the token and the name, has it written to the log, signs its certificate.
+//! The member's side of the join protocol: checks the token and the name, commits the new member, and signs its
+//! certificate.
 //!
-//! Any member can: the command is forwarded to the leader, and the authority's key is in the replicated state. Nothing
-//! is written to the log for who does not know the secret of a token (I11).
+//! Any member can admit a node, because the command is forwarded to the leader and the CA key is replicated. Nothing is
+//! written to the log for a peer that does not know a token's secret (I11).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -23,181 +24,194 @@ use crate::state::{AddMember, Command, Effect, NewMember, NodeId, Refusal, State
 use crate::transport::{BoxFuture, JoinHandler, JoinStream, LinkState, Peers};
 use crate::types::{ProposeError, Role};
 
-/// How long a newcomer may take to say what it wants.
-const REQUEST_WITHIN: Duration = Duration::from_secs(10);
+/// The time that a joining node has to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a follower waits for a token that was made a moment ago elsewhere.
-const TOKEN_WITHIN: Duration = Duration::from_secs(1);
+/// The time for which a follower waits for a token that was just created on another node.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a member must have been gone before its name may be taken over: a connection that flaps is no death.
-const GONE_FOR: Duration = Duration::from_secs(1);
+/// The time for which a member must be unreachable before its name can be reused, so that a flapping link is not
+/// mistaken for a failure.
+const DOWN_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// How long the segments of a member that is replaced may take to be taken over, and how often that is looked at.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// The time to wait for the takeover of a replaced member's segments, and the polling interval.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The member as it is now; none while this node is no member.
-type Member = Arc<dyn Fn() -> Option<Cluster> + Send + Sync>;
+/// Returns the current cluster handle, or `None` while this node is not a member.
+type ClusterSource = Arc<dyn Fn() -> Option<Cluster> + Send + Sync>;
 
 #[derive(Clone)]
-pub struct Door {
+pub struct JoinServer {
     peers: watch::Receiver<Peers>,
-    member: Member,
+    member: ClusterSource,
     /// UTC, for expiry.
     now: Arc<dyn Fn() -> Millis + Send + Sync>,
 }
 
-/// Why somebody is not taken in.
+/// The reason why a join is refused.
 #[derive(Debug)]
-struct No(RefusalKind, String);
+struct Rejection(RefusalKind, String);
 
-impl No {
-    fn never(why: impl Into<String>) -> No {
-        No(RefusalKind::Final, why.into())
+impl Rejection {
+    fn permanent(why: impl Into<String>) -> Rejection {
+        Rejection(RefusalKind::Final, why.into())
     }
 
-    fn later(why: impl Into<String>) -> No {
-        No(RefusalKind::Later, why.into())
+    fn temporary(why: impl Into<String>) -> Rejection {
+        Rejection(RefusalKind::Later, why.into())
     }
 }
 
-impl Door {
+impl JoinServer {
     pub fn new(
         peers: watch::Receiver<Peers>,
         member: impl Fn() -> Option<Cluster> + Send + Sync + 'static,
         now: impl Fn() -> Millis + Send + Sync + 'static,
-    ) -> Door {
-        Door { peers, member: Arc::new(member), now: Arc::new(now) }
+    ) -> JoinServer {
+        JoinServer { peers, member: Arc::new(member), now: Arc::new(now) }
     }
 
-    /// Talks to a newcomer that has found out by whom it is taken in.
+    /// Serves a join request from a node that has already authenticated this member.
     pub async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin, from: SocketAddr) {
-        let received = tokio::time::timeout(REQUEST_WITHIN, message::receive::<Request>(&mut stream)).await;
+        let received = tokio::time::timeout(REQUEST_TIMEOUT, message::receive::<Request>(&mut stream)).await;
         let Ok(Ok(request)) = received else {
-            tracing::warn!(%from, "a newcomer did not say what it wants");
+            tracing::warn!(%from, "no valid join request received");
             return;
         };
         let name = request.name.clone();
         let outcome = match self.admit(request).await {
             Ok(admitted) => {
-                tracing::info!(%from, name, node = admitted.node, "taken into the cluster");
+                tracing::info!(%from, name, node = admitted.node, "admitted a node to the cluster");
                 Outcome::Admitted(admitted)
             }
-            Err(No(kind, why)) => {
-                tracing::warn!(%from, name, %why, "a join is refused");
+            Err(Rejection(kind, why)) => {
+                tracing::warn!(%from, name, %why, "refused a join");
                 Outcome::Refused(Refused { kind: kind as u32, why })
             }
         };
-        // An answer that does not arrive is asked for again.
+        // If the response is lost, the joining node retries.
         let _ = message::send(&mut stream, &Answer { outcome: Some(outcome) }).await;
         let _ = stream.shutdown().await;
     }
 
-    async fn admit(&self, request: Request) -> Result<Admitted, No> {
-        let Request { version, token, secret, name, address, software, speaks, public_key } = request;
+    async fn admit(&self, request: Request) -> Result<Admitted, Rejection> {
+        let Request { version, token, secret, name, address, software, speaks: max_version, public_key } =
+            request;
         let proof = token::proof(&Secret::from(secret));
         if version != VERSION {
-            return Err(No::never(format!(
-                "this cluster speaks version {VERSION} of joining, not {version}"
+            return Err(Rejection::permanent(format!(
+                "this cluster supports join protocol version {VERSION}, not {version}"
             )));
         }
-        let cluster = (self.member)().ok_or_else(|| No::later("the node asked is no member itself yet"))?;
-        let key = PublicKey::parse(&public_key).map_err(|error| No::never(error.to_string()))?;
+        let cluster = (self.member)()
+            .ok_or_else(|| Rejection::temporary("the contacted node is not a member of a cluster yet"))?;
+        let key = PublicKey::parse(&public_key).map_err(|error| Rejection::permanent(error.to_string()))?;
         let token = TokenUse { id: TokenId(token), proof };
-        let known = cluster.state().members().joined_before(&name, key.hash()).map(|member| member.id);
+        let known = cluster.state().members().by_name_and_key(&name, key.hash()).map(|member| member.id);
         let node = match known {
-            // Cut off before the answer reached it. The certificate is of use to the holder of the key only.
+            // A retry after a lost response. The certificate is useless without the private key.
             Some(node) => node,
             None => {
                 self.check_token(&cluster, &token).await?;
-                let member = NewMember { name, address, software, speaks };
+                let member = NewMember { name, address, software, max_version };
                 self.add(&cluster, member, &key, token).await?
             }
         };
         let state = cluster.state();
-        let about = state.cluster().ok_or_else(|| No::later("the cluster is being made"))?;
-        let certificate = pki::issue(about.id, &about.authority, node, &key)
-            .map_err(|error| No::never(error.to_string()))?;
+        let info =
+            state.cluster().ok_or_else(|| Rejection::temporary("the cluster is still being created"))?;
+        let certificate = pki::issue(info.id, &info.ca, node, &key)
+            .map_err(|error| Rejection::permanent(error.to_string()))?;
         Ok(Admitted {
-            cluster_name: about.name.clone(),
+            cluster_name: info.name.clone(),
             node: node.0,
             certificate,
-            authority: about.authority.certificate.clone(),
+            authority: info.ca.certificate.clone(),
         })
     }
 
-    async fn check_token(&self, cluster: &Cluster, token: &TokenUse) -> Result<(), No> {
-        let deadline = Instant::now() + TOKEN_WITHIN;
+    async fn check_token(&self, cluster: &Cluster, token: &TokenUse) -> Result<(), Rejection> {
+        let deadline = Instant::now() + TOKEN_TIMEOUT;
         loop {
             let checked = cluster.state().tokens().check_use(token, (self.now)()).map(drop);
             match checked {
                 Err(Refusal::TokenUnknown)
                     if cluster.status().role != Role::Leader && Instant::now() < deadline =>
                 {
-                    tokio::time::sleep(LOOK_AGAIN).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                checked => return checked.map_err(|refusal| No::never(refusal.to_string())),
+                checked => return checked.map_err(|refusal| Rejection::permanent(refusal.to_string())),
             }
         }
     }
 
-    /// Has it written to the log; the id of the new member.
+    /// Commits `AddMember` and returns the id of the new member.
     async fn add(
         &self,
         cluster: &Cluster,
         member: NewMember,
         key: &PublicKey,
         token: TokenUse,
-    ) -> Result<NodeId, No> {
-        let deadline = Instant::now() + TAKEN_OVER_WITHIN;
+    ) -> Result<NodeId, Rejection> {
+        let deadline = Instant::now() + TAKEOVER_TIMEOUT;
         loop {
             let state = cluster.state();
             let replaces = self.predecessor(cluster, &state, &member.name).await?;
-            // Known without asking the log, which keeps refusals too.
+            // Check locally first, because a refused command would also occupy a log entry.
             let owns = replaces.is_some_and(|node| state.segments().owned_by(node).next().is_some());
             if owns && Instant::now() < deadline {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             if owns {
-                return Err(No::later(Refusal::OwnsSegments.to_string()));
+                return Err(Rejection::temporary(Refusal::OwnsSegments.to_string()));
             }
             let add =
                 AddMember { member: member.clone(), key: key.hash(), token, replaces, at: (self.now)() };
             match cluster.propose(Command::AddMember(add)).await {
                 Ok(committed) => match committed.effect {
                     Effect::Joined(node) => return Ok(node),
-                    other => return Err(No::later(format!("the log answered {other:?}"))),
+                    other => {
+                        return Err(Rejection::temporary(format!(
+                            "unexpected result of the join: {other:?}"
+                        )));
+                    }
                 },
                 Err(ProposeError::Refused(Refusal::OwnsSegments)) => {
-                    return Err(No::later(Refusal::OwnsSegments.to_string()));
+                    return Err(Rejection::temporary(Refusal::OwnsSegments.to_string()));
                 }
                 Err(ProposeError::Refused(refusal @ Refusal::SoftwareTooOld { .. })) => {
-                    return Err(No(RefusalKind::TooOld, refusal.to_string()));
+                    return Err(Rejection(RefusalKind::TooOld, refusal.to_string()));
                 }
-                Err(ProposeError::Refused(refusal)) => return Err(No::never(refusal.to_string())),
+                Err(ProposeError::Refused(refusal)) => return Err(Rejection::permanent(refusal.to_string())),
                 Err(ProposeError::NotLeader(_)) => {
-                    return Err(No(RefusalKind::NoQuorum, "the cluster has no leader now".into()));
+                    return Err(Rejection(RefusalKind::NoQuorum, "the cluster has no leader".into()));
                 }
-                Err(error) => return Err(No::later(error.to_string())),
+                Err(error) => return Err(Rejection::temporary(error.to_string())),
             }
         }
     }
 
-    /// The member of that name, when it is gone. One that is up keeps its name.
-    async fn predecessor(&self, cluster: &Cluster, state: &State, name: &str) -> Result<Option<NodeId>, No> {
+    /// Returns the member with this name if it is down and can be replaced. Fails if it is up.
+    async fn predecessor(
+        &self,
+        cluster: &Cluster,
+        state: &State,
+        name: &str,
+    ) -> Result<Option<NodeId>, Rejection> {
         let Some(member) = state.members().by_name(name) else { return Ok(None) };
-        let up = || No::never(format!("a member of the name {name} is up (node {})", member.id));
+        let up = || Rejection::permanent(format!("a member named {name} is up (node {})", member.id));
         if member.id == cluster.node() {
             return Err(up());
         }
-        let deadline = Instant::now() + 2 * GONE_FOR;
+        let deadline = Instant::now() + 2 * DOWN_TIME_MIN;
         loop {
             let link = self.peers.borrow().get(&member.id).cloned();
             match link {
                 Some(link) if link.state == LinkState::Up => return Err(up()),
-                Some(link) if link.since.elapsed() < GONE_FOR && Instant::now() < deadline => {
-                    tokio::time::sleep(LOOK_AGAIN).await;
+                Some(link) if link.since.elapsed() < DOWN_TIME_MIN && Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 _ => return Ok(Some(member.id)),
             }
@@ -205,14 +219,14 @@ impl Door {
     }
 }
 
-impl JoinHandler for Door {
+impl JoinHandler for JoinServer {
     fn join(&self, stream: JoinStream, from: SocketAddr) -> BoxFuture<'static, ()> {
         Box::pin(self.clone().serve(stream, from))
     }
 }
 
-impl fmt::Debug for Door {
+impl fmt::Debug for JoinServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Door")
+        f.write_str("JoinServer")
     }
 }

@@ -1,11 +1,11 @@
-//! The text of a join token: one line that can be pasted.
+//! The text form of a join token: a single line that can be pasted.
 //!
 //! ```text
-//!   pt1.<hash of the authority's certificate>.<id>.<secret>.<checksum>       hexadecimal, lower case
+//!   pt1.<hash of the CA certificate>.<id>.<secret>.<checksum>       lower-case hexadecimal
 //! ```
 //!
-//! The hash tells the newcomer whom it may talk to before it says anything. The checksum (CRC-32C over what stands
-//! before it) tells a slip of the hand from a token that the cluster does not know.
+//! The hash lets the joining node authenticate the cluster before it sends anything. The checksum (CRC-32C of the
+//! preceding text) distinguishes a typing error from a token that the cluster does not know.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,36 +25,34 @@ const CHECKSUM_LEN: usize = 4;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// `pki::fingerprint` of the authority's certificate.
-    pub authority: [u8; HASH_LEN],
+    /// `pki::fingerprint` of the CA certificate.
+    pub ca_fingerprint: [u8; HASH_LEN],
     pub id: TokenId,
     pub secret: Secret,
 }
 
-/// Why a text is no token.
+/// The reason why a string is not a valid token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("this is no join token: those begin with `pt1.`")]
-    NotOne,
-    #[error("the token is of version {0}, and this release knows version {VERSION}")]
+    #[error("not a join token: a token starts with `pt1.`")]
+    NotAToken,
+    #[error("the token has version {0}, but this release supports version {VERSION}")]
     Version(String),
-    #[error("the token is not whole: it has {found} of 5 parts")]
+    #[error("the token is malformed: it has {found} parts instead of 5")]
     Parts { found: usize },
-    #[error(
-        "the token's {0} is not as long as it must be, or has something else than hexadecimal digits in it"
-    )]
+    #[error("the token's {0} has the wrong length or is not lower-case hexadecimal")]
     Part(&'static str),
     #[error("the token has a wrong checksum: a character is wrong or missing")]
     Checksum,
 }
 
 impl JoinToken {
-    /// A fresh one for the cluster of that authority.
-    pub fn generate(authority: [u8; HASH_LEN]) -> JoinToken {
-        JoinToken { authority, id: TokenId(OsRng.u64()), secret: Secret::from(OsRng.vec(SECRET_LEN)) }
+    /// Generates a token for the cluster with this CA fingerprint.
+    pub fn generate(ca_fingerprint: [u8; HASH_LEN]) -> JoinToken {
+        JoinToken { ca_fingerprint, id: TokenId(OsRng.u64()), secret: Secret::from(OsRng.vec(SECRET_LEN)) }
     }
 
-    /// What the cluster keeps of the secret, and compares.
+    /// Returns the hash of the secret, which the cluster stores and compares.
     pub fn proof(&self) -> TokenProof {
         proof(&self.secret)
     }
@@ -63,11 +61,11 @@ impl JoinToken {
         TokenUse { id: self.id, proof: self.proof() }
     }
 
-    /// The whole text. It lets a node in: for whoever asked for the token, and nobody else.
+    /// Returns the full text, including the secret. Show it only to the user who requested the token.
     pub fn reveal(&self) -> String {
         let body = format!(
             "{PREFIX}{VERSION}.{}.{}.{}",
-            hex::encode(&self.authority),
+            hex::encode(&self.ca_fingerprint),
             hex::encode(&self.id.0.to_be_bytes()),
             hex::encode(self.secret.as_bytes())
         );
@@ -86,12 +84,12 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<JoinToken, TokenError> {
         let text = text.trim();
         let parts: Vec<&str> = text.split('.').collect();
-        let version = parts[0].strip_prefix(PREFIX).ok_or(TokenError::NotOne)?;
+        let version = parts[0].strip_prefix(PREFIX).ok_or(TokenError::NotAToken)?;
         if version != VERSION {
             let number = !version.is_empty() && version.bytes().all(|c| c.is_ascii_digit());
-            return Err(if number { TokenError::Version(version.to_owned()) } else { TokenError::NotOne });
+            return Err(if number { TokenError::Version(version.to_owned()) } else { TokenError::NotAToken });
         }
-        let [_, authority, id, secret, checksum] = parts[..] else {
+        let [_, ca_fingerprint, id, secret, checksum] = parts[..] else {
             return Err(TokenError::Parts { found: parts.len() });
         };
         let part = |text: &str, name| unhex(text).ok_or(TokenError::Part(name));
@@ -101,14 +99,14 @@ impl FromStr for JoinToken {
         if crc32c::crc32c(body.as_bytes()).to_be_bytes() != checksum {
             return Err(TokenError::Checksum);
         }
-        let authority =
-            part(authority, "authority")?.try_into().map_err(|_| TokenError::Part("authority"))?;
+        let ca_fingerprint =
+            part(ca_fingerprint, "CA hash")?.try_into().map_err(|_| TokenError::Part("CA hash"))?;
         let id: [u8; ID_LEN] = part(id, "id")?.try_into().map_err(|_| TokenError::Part("id"))?;
         let secret = Secret::from(part(secret, "secret")?);
         if secret.len() != SECRET_LEN {
             return Err(TokenError::Part("secret"));
         }
-        Ok(JoinToken { authority, id: TokenId(u64::from_be_bytes(id)), secret })
+        Ok(JoinToken { ca_fingerprint, id: TokenId(u64::from_be_bytes(id)), secret })
     }
 }
 
@@ -118,7 +116,7 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// Lower case only: a token has one form.
+/// Decodes lower-case digits only, so that a token has a single form.
 fn unhex(digits: &str) -> Option<Vec<u8>> {
     let value = |digit: u8| match digit {
         b'0'..=b'9' => Some(digit - b'0'),
@@ -134,22 +132,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_one_line_and_comes_back() {
+    fn token_is_one_line_and_round_trips() {
         let token = JoinToken::generate([0xab; 32]);
         let text = token.reveal();
         assert!(text.starts_with("pt1.abab") && !text.contains(char::is_whitespace), "{text}");
         assert_eq!(text.parse::<JoinToken>(), Ok(token.clone()));
-        assert_eq!(format!(" {text}\n").parse::<JoinToken>(), Ok(token.clone()), "pasted with its line");
+        assert_eq!(
+            format!(" {text}\n").parse::<JoinToken>(),
+            Ok(token.clone()),
+            "surrounding whitespace is ignored"
+        );
         assert!(!format!("{token:?}").contains(&text[90..100]));
         assert_ne!(JoinToken::generate([0xab; 32]).proof(), token.proof());
     }
 
     #[test]
-    fn what_is_no_token_is_told_why() {
+    fn invalid_token_is_refused_with_reason() {
         let text = JoinToken::generate([7; 32]).reveal();
         let refused = |text: &str| text.parse::<JoinToken>().expect_err(text);
         for other in ["", "x", "pt", "ptx.1", "eyJhbGciOi.J9"] {
-            assert_eq!(refused(other), TokenError::NotOne, "{other}");
+            assert_eq!(refused(other), TokenError::NotAToken, "{other}");
         }
         assert_eq!(refused(&text.replacen("pt1", "pt2", 1)), TokenError::Version("2".into()));
         assert_eq!(refused("pt1.00.11"), TokenError::Parts { found: 3 });
@@ -158,9 +160,9 @@ mod tests {
         let upper = text.to_uppercase().replacen("PT", "pt", 1);
         assert!(matches!(refused(&upper), TokenError::Part(_) | TokenError::Checksum));
         for at in 4..text.len() {
-            let mut octets = text.clone().into_bytes();
-            octets[at] = if octets[at] == b'0' { b'1' } else { b'0' };
-            refused(std::str::from_utf8(&octets).unwrap());
+            let mut bytes = text.clone().into_bytes();
+            bytes[at] = if bytes[at] == b'0' { b'1' } else { b'0' };
+            refused(std::str::from_utf8(&bytes).unwrap());
         }
     }
 }

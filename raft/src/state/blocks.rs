@@ -1,16 +1,16 @@
-//! ESP sequence numbers: which range the owner of a child SA may send on.
+//! Grants of ESP sequence numbers: the range that the owner of a Child SA may use for sending.
 //!
 //! ```text
 //!   1 ............ granted | granted+1 ....... granted+count | ...... last number of the SA
 //!   never granted again    | the next grant                  |
 //! ```
 //!
-//! Grants of one child are disjoint by construction: each begins behind `granted`, which never falls (I1, I2). A
-//! block is committed before any of its numbers is sent. A change of owner grants a fresh block in the same apply,
-//! so the numbers of an older epoch are out of reach of the newer one and the other way round.
+//! The grants of a Child SA are disjoint by construction: each starts after `granted`, which never decreases (I1, I2).
+//! A block is committed before any of its numbers is used. An owner change grants a new block in the same apply, so no
+//! two epochs share a sequence number.
 //!
-//! The arithmetic is `ChildRecord::grant`, so that a child can be born with its first block. This file decides who
-//! is granted how much, and checks every grant from the outside.
+//! The arithmetic is in `ChildRecord::grant`, so that a Child SA can be created with its first block. This module
+//! decides the size of each grant and checks the result independently.
 
 use ipsec::limits::{first_block, largest_block};
 use ipsec::mutants::Mutant;
@@ -21,82 +21,82 @@ use super::limits::RESERVE_MAX;
 use super::outcome::{Refusal, Reserved};
 use super::sas::Sas;
 
-/// Asks for more numbers for children of one segment, in both directions.
+/// A request for more sequence numbers, in both directions, for Child SAs of one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reserve {
     pub guard: Guard,
-    pub children: Vec<Wanted>,
+    pub children: Vec<BlockRequest>,
 }
 
-/// `count` further numbers to send on; more than `LARGEST_BLOCK` is taken for that. With `replay = "strict"` also the
-/// right to accept numbers of the peer up to `upto`; then `count` may be zero.
+/// A request for `count` more outbound sequence numbers, capped at `LARGEST_BLOCK`. With `replay = "strict"`, it also
+/// claims inbound numbers up to `upto`, and `count` may be zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
-    /// The IKE SA, by our SPI.
+pub struct BlockRequest {
+    /// The local SPI of the IKE SA.
     pub ike: Spi,
     pub child: ChildSpi,
     pub count: u64,
     pub upto: EspSeq,
 }
 
-/// The caller has checked the guard. Children that are gone meanwhile are passed over: their end may have been
-/// decided while this was under way.
+/// Grants the requested blocks. The caller has checked the guard. Skips Child SAs that were deleted while the request
+/// was in flight.
 //= ES-9
 pub(super) fn reserve(sas: &mut Sas, reserve: &Reserve) -> Result<Reserved, Refusal> {
     if reserve.children.len() > RESERVE_MAX {
         return Err(record::Refusal::LimitReached.into());
     }
-    if reserve.children.iter().any(|wanted| wanted.ike.segment() != reserve.guard.segment) {
+    if reserve.children.iter().any(|request| request.ike.segment() != reserve.guard.segment) {
         return Err(record::Refusal::SpiTaken.into());
     }
     let mut reserved = Reserved::default();
-    for wanted in &reserve.children {
-        let count = wanted.count.min(largest_block());
-        let granted = sas.with_child(wanted.ike, wanted.child, |child| {
-            child.claim(wanted.upto);
+    for request in &reserve.children {
+        let count = request.count.min(largest_block());
+        let granted = sas.with_child(request.ike, request.child, |child| {
+            child.claim(request.upto);
             if count == 0 && child.claimed.is_some() {
                 return Ok(child.block);
             }
             grant(child, reserve.guard.epoch, count).ok_or(record::Refusal::Exhausted)
         });
         match granted.unwrap_or(Err(record::Refusal::NotFound)) {
-            Ok(block) => reserved.granted.push((wanted.child, block)),
-            Err(refusal) => reserved.passed_over.push((wanted.child, refusal)),
+            Ok(block) => reserved.granted.push((request.child, block)),
+            Err(refusal) => reserved.skipped.push((request.child, refusal)),
         }
     }
     Ok(reserved)
 }
 
-/// A new epoch begins: every child of the segment gets a fresh block, and what was left of the old one is lost.
-/// A child at its last number gets an empty one: it sends nothing until it is rekeyed. What the epoch before could have
-/// accepted counts as received, where nothing may come twice.
+/// Grants a new block to every Child SA of the segment at the start of an epoch, discarding the rest of the old one. An
+/// exhausted Child SA gets an empty block and sends nothing until it is rekeyed. With `replay = "strict"`, every number
+/// that the previous epoch could have accepted counts as received.
 pub(super) fn renew(sas: &mut Sas, segment: Segment, epoch: Epoch) {
     sas.with_records(segment, |record: &mut IkeRecord| {
         for child in &mut record.children {
-            child.claim_anew();
-            if Mutant::OldBlock.lives() {
+            child.claim_for_new_epoch();
+            if Mutant::OldBlock.is_injected() {
                 child.block.epoch = epoch;
             } else if grant(child, epoch, first_block()).is_none() {
                 child.block = Block { epoch, first: EspSeq(child.granted.0 + 1), last: child.granted };
             }
-            assert_eq!(child.block.epoch, epoch, "no child is left in an older epoch");
+            assert_eq!(child.block.epoch, epoch, "no Child SA remains in an older epoch");
         }
     });
 }
 
-/// Grants and checks what was granted. `None`, and nothing changed, when there is no number left.
+/// Grants a block and checks the result. Returns `None` and changes nothing if no sequence number is left.
 fn grant(child: &mut ChildRecord, epoch: Epoch, count: u64) -> Option<Block> {
     let (old_block, old_granted) = (child.block, child.granted);
     let Some(block) = child.grant(epoch, count) else {
-        assert!(child.block == old_block && child.granted == old_granted, "no grant, no change");
+        assert!(child.block == old_block && child.granted == old_granted, "a failed grant changes nothing");
         return None;
     };
     assert!(child.granted > old_granted, "a grant adds numbers");
     assert!(child.granted <= child.last_number(), "no number past the last");
-    assert!(child.granted.0 - old_granted.0 <= count, "no more than was asked for");
+    assert!(child.granted.0 - old_granted.0 <= count, "a grant does not exceed the request");
     assert!(block == child.block && block.epoch == epoch && block.last == child.granted);
-    let goes_on = old_block.epoch == epoch && old_block.first <= old_block.last;
-    let first = if goes_on { old_block.first } else { EspSeq(old_granted.0 + 1) };
-    assert_eq!(block.first, first, "a block of a new epoch begins behind all that was ever granted");
+    let extends_block = old_block.epoch == epoch && old_block.first <= old_block.last;
+    let first = if extends_block { old_block.first } else { EspSeq(old_granted.0 + 1) };
+    assert_eq!(block.first, first, "a new epoch's block starts after all earlier grants");
     Some(block)
 }

@@ -1,19 +1,19 @@
-//! The cluster's certification authority, as plain data: its certificate and the key that signs nodes into the cluster.
+//! The cluster CA as plain data: its certificate and the key that signs node certificates.
 //!
-//! Replicated, so that any node can take in another one and none is special. The key is in clear nowhere but in
-//! memory: log and snapshots are sealed at rest, links are TLS (I12). What is done with it is in `links::pki`.
+//! The CA is replicated so that any node can admit a new one. Its key is in cleartext only in memory: the log and
+//! snapshots are sealed at rest, and links use TLS (I12). Certificate operations are in `pki`.
 
 use crypto::Secret;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Authority {
+pub struct Ca {
     /// X.509, DER.
     pub certificate: Vec<u8>,
     /// PKCS #8, DER.
     pub key: Secret,
 }
 
-/// SHA-256 over a node's SubjectPublicKeyInfo: tells apart two keys that claim one name.
+/// SHA-256 of a node's SubjectPublicKeyInfo. Distinguishes two keys that claim the same name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct KeyHash(pub [u8; 32]);
 

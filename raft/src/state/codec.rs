@@ -1,15 +1,14 @@
-//! Commands as octets: the form in the log and between nodes.
+//! Encoding of commands, in the log and between nodes.
 //!
 //! ```text
 //!   | format version (1 octet) | protobuf of `pb::Command` |
 //! ```
 //!
-//! The version stands outside of the protobuf, whose decoders skip what they do not know: a node that skipped a
-//! command, or a field of one, would differ from the others without knowing. So a foreign version, an unknown
-//! command and an unknown field are errors, and a node that meets one stops. The last is found by encoding again:
-//! equal meaning has equal octets, and no others.
+//! Protobuf decoders skip unknown fields, and a node that skipped a command or a field would silently diverge. The
+//! format version therefore precedes the protobuf, and an unknown version, command or field is an error that stops the
+//! node. The encoding is canonical, so unknown fields are detected by re-encoding and comparing.
 //!
-//! Tags are never used again for another meaning.
+//! Tags are never reused.
 
 use std::collections::BTreeMap;
 
@@ -19,28 +18,28 @@ use ipsec::record::{self, Change, Guard};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Millis, Segment, Spi};
 use prost::Message;
 
-use super::blocks::{Reserve, Wanted};
-use super::ca::{Authority, KeyHash};
+use super::blocks::{BlockRequest, Reserve};
+use super::ca::{Ca, KeyHash};
 use super::command::{AddMember, Command, CreateCluster};
 use super::config::Configure;
 use super::cookies::RotateCookieSecret;
-use super::members::{Draining, NewMember, NodeId, Pardon, Start, Suffrage, VotersAt};
+use super::members::{Draining, NewMember, NodeId, ProcessStart, Suffrage, Unfence, VotersAt};
 use super::segments::{Assign, Cause, Owner, SegmentState, SetStandby, Takeover};
 use super::tokens::{CreateToken, TokenId, TokenProof, TokenUse};
 use super::version::ClusterId;
 #[cfg(feature = "next-version")]
-use super::version::speaks;
+use super::version::supported_version;
 
-/// The format that this binary writes, and the only one there is so far.
+/// The format version that this binary writes; currently the only one.
 pub(super) const FORMAT: u8 = 1;
 
-/// Octets that are no command of a version that we know.
+/// The reason why bytes are not a command of a supported version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// Written by a newer binary, or damaged.
+    /// Unknown format version: written by a newer binary, or corrupt.
     Format(Option<u8>),
     Malformed(&'static str),
-    /// It has parts that this binary does not know.
+    /// Contains a command or field that this binary does not support.
     Unknown,
     Record(record::DecodeError),
 }
@@ -50,22 +49,22 @@ pub(super) type Result<T> = std::result::Result<T, DecodeError>;
 impl Command {
     pub fn encode(&self) -> Vec<u8> {
         let message = pb::Command { kind: Some(self.into()) };
-        let mut octets = Vec::with_capacity(1 + message.encoded_len());
-        octets.push(FORMAT);
-        message.encode_raw(&mut octets);
-        octets
+        let mut bytes = Vec::with_capacity(1 + message.encoded_len());
+        bytes.push(FORMAT);
+        message.encode_raw(&mut bytes);
+        bytes
     }
 
-    pub fn decode(octets: &[u8]) -> Result<Command> {
-        let message = strip_format(octets)?;
+    pub fn decode(bytes: &[u8]) -> Result<Command> {
+        let message = strip_format(bytes)?;
         let message = pb::Command::decode(message).map_err(|_| DecodeError::Malformed("a command"))?;
         let command: Command = message.kind.ok_or(DecodeError::Unknown)?.try_into()?;
-        if command.encode() == octets { Ok(command) } else { Err(DecodeError::Unknown) }
+        if command.encode() == bytes { Ok(command) } else { Err(DecodeError::Unknown) }
     }
 }
 
-pub(super) fn strip_format(octets: &[u8]) -> Result<&[u8]> {
-    match octets.split_first() {
+pub(super) fn strip_format(bytes: &[u8]) -> Result<&[u8]> {
+    match bytes.split_first() {
         Some((&FORMAT, message)) => Ok(message),
         other => Err(DecodeError::Format(other.map(|(&format, _)| format))),
     }
@@ -80,10 +79,10 @@ impl From<&Command> for pb::Kind {
                 name: it.name.clone(),
                 id: it.id.0.to_vec(),
                 founder: it.founder.0,
-                founder_as: Some((&it.founder_as).into()),
+                founder_as: Some((&it.founder_member).into()),
                 at: it.at.0,
                 founder_key: it.founder_key.0.to_vec(),
-                authority: Some((&it.authority).into()),
+                authority: Some((&it.ca).into()),
             }),
             Command::AddMember(it) => pb::Kind::AddMember(pb::AddMember {
                 member: Some((&it.member).into()),
@@ -98,7 +97,7 @@ impl From<&Command> for pb::Kind {
                 incarnation: start.incarnation.0,
                 address: start.address.clone(),
                 software: start.software.clone(),
-                speaks: start.speaks,
+                speaks: start.max_version,
                 at: start.at.0,
                 expected: expected.0,
             }),
@@ -124,7 +123,9 @@ impl From<&Command> for pb::Kind {
             Command::SetDraining { node, draining } => {
                 pb::Kind::SetDraining(pb::SetDraining { node: node.0, draining: *draining as u32 })
             }
-            Command::Pardon(it) => pb::Kind::Pardon(pb::Pardon { node: it.node.0, standing: it.standing }),
+            Command::Unfence(it) => {
+                pb::Kind::Pardon(pb::Pardon { node: it.node.0, standing: it.fence_generation })
+            }
             Command::Sa(change) => pb::Kind::Sa(change.encode()),
             Command::Reserve(it) => pb::Kind::Reserve(pb::Reserve {
                 segment: it.guard.segment.0.into(),
@@ -180,13 +181,13 @@ impl TryFrom<pb::Kind> for Command {
                 name: it.name,
                 id: cluster_id(&it.id)?,
                 founder: NodeId(it.founder),
-                founder_as: need(it.founder_as, "a founder")?.into(),
+                founder_member: required(it.founder_as, "a founder")?.into(),
                 at: Millis(it.at),
                 founder_key: key_hash(&it.founder_key)?,
-                authority: need(it.authority, "an authority")?.into(),
+                ca: required(it.authority, "a CA")?.into(),
             }),
             pb::Kind::AddMember(it) => Command::AddMember(AddMember {
-                member: need(it.member, "a member")?.into(),
+                member: required(it.member, "a member")?.into(),
                 at: Millis(it.at),
                 key: key_hash(&it.key)?,
                 token: TokenUse { id: TokenId(it.token), proof: token_proof(&it.token_proof)? },
@@ -195,11 +196,11 @@ impl TryFrom<pb::Kind> for Command {
             pb::Kind::Incarnate(it) => Command::Incarnate {
                 node: NodeId(it.node),
                 expected: Incarnation(it.expected),
-                start: Start {
+                start: ProcessStart {
                     incarnation: Incarnation(it.incarnation),
                     address: it.address,
                     software: it.software,
-                    speaks: it.speaks,
+                    max_version: it.speaks,
                     at: Millis(it.at),
                 },
             },
@@ -225,7 +226,9 @@ impl TryFrom<pb::Kind> for Command {
             pb::Kind::SetDraining(it) => {
                 Command::SetDraining { node: NodeId(it.node), draining: draining(it.draining)? }
             }
-            pb::Kind::Pardon(it) => Command::Pardon(Pardon { node: NodeId(it.node), standing: it.standing }),
+            pb::Kind::Pardon(it) => {
+                Command::Unfence(Unfence { node: NodeId(it.node), fence_generation: it.standing })
+            }
             pb::Kind::Sa(change) => Command::Sa(Change::decode(&change)?),
             pb::Kind::Reserve(it) => Command::Reserve(Reserve {
                 guard: Guard {
@@ -236,7 +239,7 @@ impl TryFrom<pb::Kind> for Command {
                 children: it
                     .children
                     .into_iter()
-                    .map(|it| Wanted {
+                    .map(|it| BlockRequest {
                         ike: Spi(it.ike),
                         child: ChildSpi(it.child),
                         count: it.count,
@@ -270,7 +273,7 @@ impl TryFrom<pb::Kind> for Command {
                 Command::SetSuffrage { node: NodeId(it.node), suffrage: suffrage(it.suffrage)? }
             }
             #[cfg(feature = "next-version")]
-            pb::Kind::SweepTokens(at) if speaks() > 1 => Command::SweepTokens(Millis(at)),
+            pb::Kind::SweepTokens(at) if supported_version() > 1 => Command::SweepTokens(Millis(at)),
             #[cfg(feature = "next-version")]
             pb::Kind::SweepTokens(_) => return Err(DecodeError::Unknown),
         })
@@ -279,13 +282,15 @@ impl TryFrom<pb::Kind> for Command {
 
 impl From<&Takeover> for pb::Takeover {
     fn from(it: &Takeover) -> Self {
-        let promiser =
-            |&(node, run): &(NodeId, Incarnation)| pb::Promiser { node: node.0, incarnation: run.0 };
+        let granter = |&(node, incarnation): &(NodeId, Incarnation)| pb::Promiser {
+            node: node.0,
+            incarnation: incarnation.0,
+        };
         pb::Takeover {
             node: it.from.node.0,
             incarnation: it.from.incarnation.0,
-            standing: it.standing,
-            promisers: it.promisers.iter().map(promiser).collect(),
+            standing: it.fence_generation,
+            promisers: it.granters.iter().map(granter).collect(),
             silent_ms: it.silent_ms,
             voters: it.voters.map(|VotersAt { term, node, index }| pb::VotersAt { term, node, index }),
         }
@@ -294,11 +299,11 @@ impl From<&Takeover> for pb::Takeover {
 
 impl From<pb::Takeover> for Takeover {
     fn from(it: pb::Takeover) -> Self {
-        let promiser = |it: pb::Promiser| (NodeId(it.node), Incarnation(it.incarnation));
+        let granter = |it: pb::Promiser| (NodeId(it.node), Incarnation(it.incarnation));
         Takeover {
             from: Owner { node: NodeId(it.node), incarnation: Incarnation(it.incarnation) },
-            standing: it.standing,
-            promisers: it.promisers.into_iter().map(promiser).collect(),
+            fence_generation: it.standing,
+            granters: it.promisers.into_iter().map(granter).collect(),
             silent_ms: it.silent_ms,
             voters: it.voters.map(|pb::VotersAt { term, node, index }| VotersAt { term, node, index }),
         }
@@ -311,43 +316,43 @@ impl From<&NewMember> for pb::NewMember {
             name: it.name.clone(),
             address: it.address.clone(),
             software: it.software.clone(),
-            speaks: it.speaks,
+            speaks: it.max_version,
         }
     }
 }
 
 impl From<pb::NewMember> for NewMember {
     fn from(it: pb::NewMember) -> Self {
-        NewMember { name: it.name, address: it.address, software: it.software, speaks: it.speaks }
+        NewMember { name: it.name, address: it.address, software: it.software, max_version: it.speaks }
     }
 }
 
-impl From<&Authority> for pb::Authority {
-    fn from(it: &Authority) -> Self {
+impl From<&Ca> for pb::Authority {
+    fn from(it: &Ca) -> Self {
         pb::Authority { certificate: it.certificate.clone(), key: it.key.as_bytes().to_vec() }
     }
 }
 
-impl From<pb::Authority> for Authority {
+impl From<pb::Authority> for Ca {
     fn from(it: pb::Authority) -> Self {
-        Authority { certificate: it.certificate, key: Secret::from(it.key) }
+        Ca { certificate: it.certificate, key: Secret::from(it.key) }
     }
 }
 
-pub(super) fn need<T>(field: Option<T>, what: &'static str) -> Result<T> {
+pub(super) fn required<T>(field: Option<T>, what: &'static str) -> Result<T> {
     field.ok_or(DecodeError::Malformed(what))
 }
 
-pub(super) fn cluster_id(octets: &[u8]) -> Result<ClusterId> {
-    octets.try_into().map(ClusterId).map_err(|_| DecodeError::Malformed("a cluster id"))
+pub(super) fn cluster_id(bytes: &[u8]) -> Result<ClusterId> {
+    bytes.try_into().map(ClusterId).map_err(|_| DecodeError::Malformed("a cluster id"))
 }
 
-pub(super) fn key_hash(octets: &[u8]) -> Result<KeyHash> {
-    octets.try_into().map(KeyHash).map_err(|_| DecodeError::Malformed("the hash of a key"))
+pub(super) fn key_hash(bytes: &[u8]) -> Result<KeyHash> {
+    bytes.try_into().map(KeyHash).map_err(|_| DecodeError::Malformed("a key hash"))
 }
 
-pub(super) fn token_proof(octets: &[u8]) -> Result<TokenProof> {
-    octets.try_into().map(TokenProof).map_err(|_| DecodeError::Malformed("the proof of a token"))
+pub(super) fn token_proof(bytes: &[u8]) -> Result<TokenProof> {
+    bytes.try_into().map(TokenProof).map_err(|_| DecodeError::Malformed("a token proof"))
 }
 
 pub(super) fn suffrage(number: u32) -> Result<Suffrage> {
@@ -371,9 +376,9 @@ fn segments(segments: Vec<pb::SegmentEpoch>) -> Result<Vec<(Segment, Epoch)>> {
 }
 
 pub(super) fn files(files: &BTreeMap<String, Secret>) -> Vec<pb::File> {
-    let file = |(name, octets): (&String, &Secret)| pb::File {
+    let file = |(name, bytes): (&String, &Secret)| pb::File {
         name: name.clone(),
-        octets: octets.as_bytes().to_vec(),
+        octets: bytes.as_bytes().to_vec(),
     };
     in_order(files.iter().map(file).collect())
 }
@@ -405,7 +410,7 @@ pub(super) fn segment_state(number: u32) -> Result<SegmentState> {
 pub(super) fn draining(number: u32) -> Result<Draining> {
     const ALL: [Draining; 3] = [Draining::No, Draining::UntilStart, Draining::UntilUndrain];
     let found = ALL.into_iter().find(|&draining| draining as u32 == number);
-    found.ok_or(DecodeError::Malformed("an unknown kind of draining"))
+    found.ok_or(DecodeError::Malformed("an unknown drain mode"))
 }
 
 impl From<record::DecodeError> for DecodeError {
@@ -418,11 +423,11 @@ impl std::fmt::Display for DecodeError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             DecodeError::Format(Some(format)) => {
-                write!(f, "format {format} is not known here, only {FORMAT}")
+                write!(f, "unsupported format {format}; expected {FORMAT}")
             }
-            DecodeError::Format(None) => f.write_str("cannot decode: nothing there"),
+            DecodeError::Format(None) => f.write_str("cannot decode: empty input"),
             DecodeError::Malformed(what) => write!(f, "cannot decode: {what}"),
-            DecodeError::Unknown => f.write_str("it has parts that this version does not know"),
+            DecodeError::Unknown => f.write_str("contains fields that this version does not support"),
             DecodeError::Record(error) => error.fmt(f),
         }
     }

@@ -1,43 +1,43 @@
-//! Everything that can be done to the replicated state. One command is one log entry.
+//! Commands that change the replicated state. Each command is one log entry.
 //!
-//! The proposer chooses time, randomness and order and writes them down here; apply adds nothing of its own. Where
-//! a command depends on what its proposer saw, it says so (a guard, an expected epoch, revision or version), and
-//! apply refuses it when that has changed meanwhile.
+//! The proposer records all nondeterministic input (time, randomness, order) in the command. A command that depends on
+//! the state that its proposer saw carries a precondition (a guard, or an expected epoch, revision or version), and is
+//! refused if the precondition no longer holds.
 //!
-//! The form in the log is in `codec`.
+//! The log encoding is in `codec`.
 
 use ipsec::record::Change;
 use ipsec::types::{Incarnation, Millis};
 
 use super::blocks::Reserve;
-use super::ca::{Authority, KeyHash};
+use super::ca::{Ca, KeyHash};
 use super::config::Configure;
 use super::cookies::RotateCookieSecret;
-use super::members::{Draining, NewMember, NodeId, Pardon, Start, Suffrage};
+use super::members::{Draining, NewMember, NodeId, ProcessStart, Suffrage, Unfence};
 use super::segments::{Assign, SetStandby};
 use super::tokens::{CreateToken, TokenUse};
 use super::version::ClusterId;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// The first of all.
+    /// The first command in the log.
     CreateCluster(CreateCluster),
-    /// The id of the new member is this command's log index. Saying it again with the same key adds nobody.
+    /// Adds a member, whose id is this command's log index. Idempotent for the same key.
     AddMember(AddMember),
-    /// A process of a member has started. `expected`: the one before it, so that a late copy of an older start
-    /// does not depose a younger process.
+    /// Records the start of a member's process. `expected` is the previous incarnation, so that a delayed copy of an
+    /// older start cannot depose a newer process.
     Incarnate {
         node: NodeId,
         expected: Incarnation,
-        start: Start,
+        start: ProcessStart,
     },
-    /// It must own nothing any more.
+    /// Removes a member, which must own no segments.
     RemoveMember {
         node: NodeId,
     },
     Assign(Assign),
     SetStandby(SetStandby),
-    /// A process tells whether a device of its outside or inside has lost its carrier.
+    /// Records whether an outside or inside device of the node has lost its carrier.
     SetCutOff {
         node: NodeId,
         incarnation: Incarnation,
@@ -47,7 +47,7 @@ pub enum Command {
         node: NodeId,
         draining: Draining,
     },
-    Pardon(Pardon),
+    Unfence(Unfence),
     /// A change to an IKE SA.
     Sa(Change),
     Reserve(Reserve),
@@ -55,26 +55,26 @@ pub enum Command {
     RotateCookieSecret(RotateCookieSecret),
     SetClusterVersion(u32),
     CreateToken(CreateToken),
-    /// Whether the member shall vote. The Raft leader follows.
+    /// Sets whether the member should vote. The Raft leader then changes the membership to match.
     SetSuffrage {
         node: NodeId,
         suffrage: Suffrage,
     },
-    /// Forgets the tokens that are not valid any more at that time (UTC).
+    /// Removes the tokens that are no longer valid at the given time (UTC).
     #[cfg(feature = "next-version")]
     SweepTokens(Millis),
 }
 
-/// What `init` does.
+/// The command that `init` proposes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateCluster {
     pub name: String,
     pub id: ClusterId,
-    /// The first member joined before there was a state: with Raft's initial membership, so below this index.
+    /// The first member. It is part of Raft's initial membership, so its id is below this command's index.
     pub founder: NodeId,
-    pub founder_as: NewMember,
+    pub founder_member: NewMember,
     pub founder_key: KeyHash,
-    pub authority: Authority,
+    pub ca: Ca,
     /// UTC.
     pub at: Millis,
 }
@@ -82,18 +82,18 @@ pub struct CreateCluster {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddMember {
     pub member: NewMember,
-    /// Of the key that its certificate is for.
+    /// The hash of the key in the member's certificate.
     pub key: KeyHash,
     pub token: TokenUse,
-    /// The member of that name, which is gone for good: removed in the same step.
+    /// A permanently lost member of the same name, which is removed in the same step.
     pub replaces: Option<NodeId>,
     /// UTC.
     pub at: Millis,
 }
 
 impl Command {
-    /// The first cluster version that has it. Before that is in force nobody proposes it: older nodes would stop at it.
-    pub fn since(&self) -> u32 {
+    /// Returns the first cluster version that supports this command. Proposing it earlier would stop older nodes.
+    pub fn min_version(&self) -> u32 {
         match self {
             #[cfg(feature = "next-version")]
             Command::SweepTokens(_) => 2,
@@ -101,7 +101,7 @@ impl Command {
         }
     }
 
-    /// One word for logs and metrics.
+    /// Returns the command's name for logs and metrics.
     pub fn kind(&self) -> &'static str {
         match self {
             Command::CreateCluster(_) => "create-cluster",
@@ -112,7 +112,7 @@ impl Command {
             Command::SetStandby(_) => "set-standby",
             Command::SetCutOff { .. } => "set-cut-off",
             Command::SetDraining { .. } => "set-draining",
-            Command::Pardon(_) => "pardon",
+            Command::Unfence(_) => "pardon",
             Command::Sa(_) => "sa",
             Command::Reserve(_) => "reserve",
             Command::Configure(_) => "configure",

@@ -1,10 +1,10 @@
-//! The gateway configuration, with the revisions before it.
+//! The gateway configuration and its revision history.
 //!
-//! The text is kept as the administrator wrote it, next to the octets of the files that it names: a node parses,
-//! the state does not. The proposer has checked it. A rollback is a new revision with an older one's content, so
-//! that the history only ever grows at its end.
+//! The text is stored as the administrator wrote it, together with the contents of the files that it references. The
+//! proposer validates it and each node parses it; the state treats it as opaque. A rollback creates a new revision with
+//! the content of an older one, so the history is append-only.
 //!
-//! Invariants: revisions are numbered from 1 without a gap; the last one is in force; at most `HISTORY_MAX` stay.
+//! Invariants: revisions are numbered consecutively from 1; the last one is active; at most `HISTORY_MAX` are retained.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use super::outcome::Refusal;
 /// One revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Configuration {
-    /// From 1; zero is "nothing configured yet".
+    /// Starts at 1; zero means that nothing is configured yet.
     pub revision: u64,
     pub toml: String,
-    /// By the name that the text uses.
+    /// File contents, keyed by the name used in `toml`.
     pub files: BTreeMap<String, Secret>,
     pub comment: String,
     /// UTC.
     pub at: Millis,
-    /// Who applied it, for people.
+    /// The user who applied the revision, for display.
     pub by: String,
 }
 
-/// Puts a new revision in force.
+/// A command that activates a new revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Configure {
-    /// In force when the proposer looked; zero for the first.
+    /// The active revision that the proposer saw; zero for the first.
     pub expected_revision: u64,
     pub toml: String,
     pub files: BTreeMap<String, Secret>,
@@ -50,7 +50,7 @@ pub struct Configurations {
 }
 
 impl Configurations {
-    /// What is in force.
+    /// Returns the active revision.
     pub fn current(&self) -> Option<&Arc<Configuration>> {
         self.history.get_max().map(|(_, configuration)| configuration)
     }
@@ -63,7 +63,7 @@ impl Configurations {
         self.history.get(&revision)
     }
 
-    /// Oldest first; the last is in force.
+    /// Returns the retained revisions, oldest first. The last one is active.
     pub fn history(&self) -> impl DoubleEndedIterator<Item = &Arc<Configuration>> {
         self.history.values()
     }
@@ -74,7 +74,8 @@ impl Configurations {
         if configure.expected_revision != current {
             return Err(Refusal::ConfigurationChanged { current });
         }
-        let files_len: usize = configure.files.iter().map(|(name, octets)| name.len() + octets.len()).sum();
+        let files_len: usize =
+            configure.files.iter().map(|(name, contents)| name.len() + contents.len()).sum();
         let fits = configure.toml.len() <= CONFIGURATION_LEN_MAX
             && configure.files.len() <= FILES_MAX
             && files_len <= FILES_LEN_MAX
@@ -100,18 +101,21 @@ impl Configurations {
         Ok(revision)
     }
 
-    /// From a snapshot.
+    /// Restores a revision from a snapshot.
     pub(super) fn restore(&mut self, configuration: Configuration) -> Result<(), &'static str> {
         let revision = configuration.revision;
-        ensure(self.history.insert(revision, Arc::new(configuration)).is_none(), "a revision twice")
+        ensure(self.history.insert(revision, Arc::new(configuration)).is_none(), "a duplicate revision")
     }
 
     pub(super) fn check(&self) -> Result<(), &'static str> {
         ensure(self.history.len() <= HISTORY_MAX, "too many revisions")?;
         let Some(&(first, _)) = self.history.get_min() else { return Ok(()) };
-        ensure(first > 0, "revisions count from one")?;
+        ensure(first > 0, "a revision numbered zero")?;
         ensure(self.revision() - first + 1 == self.history.len() as u64, "a gap in the revisions")?;
-        ensure(first == 1 || self.history.len() == HISTORY_MAX, "a revision was forgotten too early")?;
-        ensure(self.history.iter().all(|(&key, it)| key == it.revision), "a revision under another number")
+        ensure(first == 1 || self.history.len() == HISTORY_MAX, "a revision that was dropped too early")?;
+        ensure(
+            self.history.iter().all(|(&key, it)| key == it.revision),
+            "a revision stored under the wrong number",
+        )
     }
 }

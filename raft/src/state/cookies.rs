@@ -1,7 +1,7 @@
-//! The secret behind the cookies of IKE_SA_INIT (RFC 7296, 2.6), the same on every node, so that a cookie that one
-//! owner sent is good at the next. The one before stays valid until the next rotation.
+//! The secret for IKE_SA_INIT cookies (RFC 7296, 2.6). It is replicated so that a cookie stays valid across an owner
+//! change. The previous secret stays valid until the next rotation.
 //!
-//! Invariant: the version rises by one with every rotation; a previous secret exists from version 2 on.
+//! Invariants: each rotation increments the version; a previous secret exists from version 2 on.
 
 use crypto::Secret;
 use ipsec::types::Millis;
@@ -12,7 +12,7 @@ use super::outcome::Refusal;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cookies {
-    /// Of `current`; zero: there is none yet.
+    /// The version of `current`; zero if there is no secret yet.
     pub version: u32,
     pub current: Option<Secret>,
     pub previous: Option<Secret>,
@@ -23,13 +23,13 @@ pub struct Cookies {
 #[derive(Clone, Debug, PartialEq)]
 pub struct RotateCookieSecret {
     pub expected_version: u32,
-    /// `COOKIE_SECRET_LEN` octets.
+    /// `COOKIE_SECRET_LEN` bytes.
     pub secret: Secret,
     pub at: Millis,
 }
 
 impl Cookies {
-    /// The secret of that version while it is valid.
+    /// Returns the secret of that version if it is still valid.
     pub fn secret(&self, version: u32) -> Option<&Secret> {
         match self.version.checked_sub(version)? {
             0 => self.current.as_ref(),
@@ -54,6 +54,6 @@ impl Cookies {
 
     pub(super) fn check(&self) -> Result<(), &'static str> {
         ensure(self.current.is_some() == (self.version >= 1), "a cookie version without its secret")?;
-        ensure(self.previous.is_some() == (self.version >= 2), "a cookie version without the secret before")
+        ensure(self.previous.is_some() == (self.version >= 2), "a cookie version without the previous secret")
     }
 }

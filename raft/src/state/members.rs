@@ -1,14 +1,14 @@
-//! Who belongs to the cluster, and which process of each node is the running one.
+//! Cluster members and the running process of each.
 //!
-//! A node id is the log index of the join and is never used again: a node that lost its disk comes back as another
-//! node. An incarnation is the random number of one process start. Grants name both, so neither a process that
-//! was replaced nor one that replays its log can act on what was granted to another.
+//! A node id is the log index of the join and is never reused: a node that lost its disk rejoins with a new id. An
+//! incarnation is a random number that identifies one process start. Grants name both, so neither a superseded process
+//! nor one that is replaying its log can act on another process's grant.
 //!
-//! Invariants: ids and names are unique; an id is not above the index that applied it; no two members share an
-//! incarnation or a key; somebody votes.
+//! Invariants: ids and names are unique; no id exceeds the applied index; no two members share an incarnation or a key;
+//! at least one member is a voter.
 //!
-//! Votes are openraft's matter (its membership entries). This table says who shall have one: the Raft leader makes the
-//! entries follow it.
+//! openraft's membership entries define the actual voters. This table holds the desired voters, and the Raft leader
+//! changes the membership to match.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,26 +21,26 @@ use super::limits::{ADDRESS_LEN_MAX, MEMBERS_MAX};
 use super::outcome::Refusal;
 use super::version::check_name;
 
-/// A node, for ever: the log index of its join.
+/// The permanent id of a node: the log index of its join.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u64);
 
-/// The entry of the log that names the voters, or their change: in the order of Raft. One that a deposed leader alone has
-/// is older than what others have written since, whatever its index.
+/// The log id of a membership entry, ordered as in Raft: an entry that only a deposed leader holds is older than those
+/// of later leaders, regardless of its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct VotersAt {
     pub term: u64,
-    /// The leader that wrote it.
+    /// The leader that wrote the entry.
     pub node: u64,
     pub index: u64,
 }
 
-/// Whether a member votes.
+/// The voting role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Suffrage {
     Voter = 1,
-    /// Gets the log, decides nothing.
+    /// Receives the log but does not vote.
     Learner = 2,
 }
 
@@ -48,63 +48,64 @@ pub enum Suffrage {
 pub struct Member {
     pub id: NodeId,
     pub name: String,
-    /// `host:port`, where the other nodes reach it.
+    /// The `host:port` at which other nodes reach the member.
     pub address: String,
-    /// The release of its binary, for people.
+    /// The software version, for display.
     pub software: String,
-    /// The highest cluster version that its binary speaks.
-    pub speaks: u32,
-    /// Of the key in its certificate.
+    /// The highest cluster version that the member's binary supports.
+    pub max_version: u32,
+    /// The hash of the key in the member's certificate.
     pub key: KeyHash,
-    /// What it shall be: a joiner votes only once it has caught up, and one that leaves before it is gone.
+    /// The desired role. A joining node votes only after it has caught up, and a leaving node stops voting before it is
+    /// gone.
     pub suffrage: Suffrage,
-    /// The member whose place it took: that one's vote passes to it in one membership change.
+    /// The member that this one replaced, whose vote is transferred in a single membership change.
     pub replaces: Option<NodeId>,
-    /// Of the running process; zero before the first start was committed.
+    /// The incarnation of the running process; zero until the first start is committed.
     pub incarnation: Incarnation,
     /// UTC.
     pub joined_at: Millis,
     /// UTC; zero before the first start.
     pub started_at: Millis,
     pub draining: Draining,
-    /// How often a process of this node was pardoned. Promises to acknowledge it no more are about one standing.
-    pub standing: u64,
-    /// The index at which a segment that it served was last given to another process: who has not applied that far must
-    /// not be acknowledged, since it may still write for that segment. Zero: never.
-    pub taken_at: u64,
-    /// A device of its outside or inside has lost its carrier: others should own what it owned.
+    /// The number of times that the node was unfenced. A fence grant is valid for one generation only.
+    pub fence_generation: u64,
+    /// The log index at which a segment that this node served was last reassigned, or zero. The node must not be
+    /// acknowledged until it has applied this index, because it may still write for that segment.
+    pub deposed_at: u64,
+    /// An outside or inside device has lost its carrier, so other nodes should take over the member's segments.
     pub cut_off: bool,
 }
 
-/// Whether a node is to own segments. One that drains goes on with those that nobody else can take.
+/// The drain mode of a node. A draining node keeps serving the segments that no other node can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Draining {
-    /// It takes its share.
+    /// The node owns its share of segments.
     #[default]
     No = 0,
-    /// Its process is to stop: until its next start.
+    /// Draining for shutdown, until the next process start.
     UntilStart = 1,
-    /// An administrator wants it: until an administrator says otherwise.
+    /// Drained by an administrator, until undrained.
     UntilUndrain = 2,
 }
 
-/// Takes back all promises about the process that runs on `node`, and with them what was decided on them but is not
-/// committed yet: it was silent, and is there again.
+/// A command that revokes all fence grants against the process on `node`, which has become responsive again.
+/// Uncommitted takeovers based on those grants are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pardon {
+pub struct Unfence {
     pub node: NodeId,
-    /// The one that the proposer saw; one higher afterwards.
-    pub standing: u64,
+    /// The generation that the proposer saw. The command increments it.
+    pub fence_generation: u64,
 }
 
-/// What a node says of itself when it joins.
+/// The attributes that a node reports when it joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewMember {
     pub name: String,
     pub address: String,
     pub software: String,
-    pub speaks: u32,
+    pub max_version: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -121,14 +122,14 @@ impl Members {
         self.iter().find(|member| member.name == name)
     }
 
-    /// In the order of their ids.
+    /// Returns the members in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         self.table.values().map(Arc::as_ref)
     }
 
-    /// The highest cluster version that each of them speaks; `None` when there are no members.
-    pub fn all_speak(&self) -> Option<u32> {
-        self.iter().map(|member| member.speaks).min()
+    /// Returns the highest cluster version that all members support, or `None` if there are no members.
+    pub fn max_common_version(&self) -> Option<u32> {
+        self.iter().map(|member| member.max_version).min()
     }
 
     pub fn len(&self) -> usize {
@@ -139,14 +140,14 @@ impl Members {
         self.table.is_empty()
     }
 
-    /// True when that process of that node is the one that runs, as far as the log knows.
-    pub fn runs(&self, node: NodeId, incarnation: Incarnation) -> bool {
+    /// Returns whether the log records `incarnation` as the running process of `node`.
+    pub fn is_running(&self, node: NodeId, incarnation: Incarnation) -> bool {
         incarnation != Incarnation(0)
             && self.get(node).is_some_and(|member| member.incarnation == incarnation)
     }
 
-    /// The member that has joined with this name and key before: a join that was cut off goes on with it.
-    pub fn joined_before(&self, name: &str, key: KeyHash) -> Option<&Member> {
+    /// Returns the member that already joined with this name and key, so that an interrupted join can resume.
+    pub fn by_name_and_key(&self, name: &str, key: KeyHash) -> Option<&Member> {
         self.by_name(name).filter(|member| member.key == key)
     }
 
@@ -170,17 +171,17 @@ impl Members {
         if self.table.len() >= MEMBERS_MAX {
             return Err(Refusal::TooManyMembers);
         }
-        if new.speaks < version {
+        if new.max_version < version {
             return Err(Refusal::SoftwareTooOld { needs: version });
         }
         // Ids are log indices, and each index is applied once.
-        assert!(self.table.keys().all(|&known| known < id), "a node id is given once");
+        assert!(self.table.keys().all(|&known| known < id), "a node id is assigned once");
         let member = Member {
             id,
             name: new.name.clone(),
             address: new.address.clone(),
             software: new.software.clone(),
-            speaks: new.speaks,
+            max_version: new.max_version,
             key,
             suffrage,
             replaces: None,
@@ -188,24 +189,24 @@ impl Members {
             joined_at: at,
             started_at: Millis(0),
             draining: Draining::No,
-            standing: 0,
-            taken_at: 0,
+            fence_generation: 0,
+            deposed_at: 0,
             cut_off: false,
         };
         self.table.insert(id, Arc::new(member));
         Ok(())
     }
 
-    /// A process of `node` has started. Saying so twice changes nothing the second time. True when it is news.
+    /// Records a process start of `node`. Idempotent; returns whether the state changed.
     pub(super) fn incarnate(
         &mut self,
         node: NodeId,
         expected: Incarnation,
-        start: &Start,
+        start: &ProcessStart,
         cluster_version: u32,
     ) -> Result<bool, Refusal> {
         check_texts(&start.address, &start.software)?;
-        if start.speaks < cluster_version {
+        if start.max_version < cluster_version {
             return Err(Refusal::SoftwareTooOld { needs: cluster_version });
         }
         let taken = self.iter().any(|member| member.id != node && member.incarnation == start.incarnation);
@@ -223,7 +224,7 @@ impl Members {
         member.incarnation = start.incarnation;
         member.address.clone_from(&start.address);
         member.software.clone_from(&start.software);
-        member.speaks = start.speaks;
+        member.max_version = start.max_version;
         member.started_at = start.at;
         member.cut_off = false;
         if member.draining == Draining::UntilStart {
@@ -232,48 +233,48 @@ impl Members {
         Ok(true)
     }
 
-    /// True when it is news. A stop does not weaken what an administrator wants.
+    /// Returns whether the state changed. A shutdown drain does not override an administrator's drain.
     pub(super) fn set_draining(&mut self, node: NodeId, draining: Draining) -> Result<bool, Refusal> {
         let member = self.table.get_mut(&node).ok_or(Refusal::UnknownNode)?;
-        let stays = member.draining == draining
+        let unchanged = member.draining == draining
             || (member.draining, draining) == (Draining::UntilUndrain, Draining::UntilStart);
-        if !stays {
+        if !unchanged {
             Arc::make_mut(member).draining = draining;
         }
-        Ok(!stays)
+        Ok(!unchanged)
     }
 
-    /// What a process of `node` tells of its devices; of another process it is old news. True when it is news.
+    /// Records a carrier report, which must come from the running process of `node`. Returns whether the state changed.
     pub(super) fn set_cut_off(
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
         cut_off: bool,
     ) -> Result<bool, Refusal> {
-        if !self.runs(node, incarnation) {
+        if !self.is_running(node, incarnation) {
             return Err(Refusal::NotRunning);
         }
         let member = self.table.get_mut(&node).ok_or(Refusal::UnknownNode)?;
-        let news = member.cut_off != cut_off;
-        if news {
+        let changed = member.cut_off != cut_off;
+        if changed {
             Arc::make_mut(member).cut_off = cut_off;
         }
-        Ok(news)
+        Ok(changed)
     }
 
-    pub(super) fn pardon(&mut self, pardon: &Pardon) -> Result<(), Refusal> {
-        let member = self.table.get_mut(&pardon.node).ok_or(Refusal::UnknownNode)?;
-        if member.standing != pardon.standing {
-            return Err(Refusal::StandingChanged { current: member.standing });
+    pub(super) fn unfence(&mut self, unfence: &Unfence) -> Result<(), Refusal> {
+        let member = self.table.get_mut(&unfence.node).ok_or(Refusal::UnknownNode)?;
+        if member.fence_generation != unfence.fence_generation {
+            return Err(Refusal::FenceGenerationChanged { current: member.fence_generation });
         }
-        Arc::make_mut(member).standing += 1;
+        Arc::make_mut(member).fence_generation += 1;
         Ok(())
     }
 
-    /// A segment that a process of `node` served belongs to another one from `index` on.
-    pub(super) fn deposed(&mut self, node: NodeId, index: u64) {
+    /// Records that a segment served by `node` was reassigned at `index`.
+    pub(super) fn mark_deposed(&mut self, node: NodeId, index: u64) {
         if let Some(member) = self.table.get_mut(&node) {
-            Arc::make_mut(member).taken_at = index;
+            Arc::make_mut(member).deposed_at = index;
         }
     }
 
@@ -289,7 +290,7 @@ impl Members {
         Ok(())
     }
 
-    /// `new` comes in the place of `old`, in one step: nobody is without a successor, not even the last voter.
+    /// Replaces `old` with `new` in one step, so that even the last voter can be replaced.
     pub(super) fn replace(
         &mut self,
         old: NodeId,
@@ -310,19 +311,19 @@ impl Members {
         }
         self.table.remove(&old);
         self.add(id, new, key, suffrage, at, version)?;
-        let member = self.table.get_mut(&id).expect("it was just added");
+        let member = self.table.get_mut(&id).expect("the member was just added");
         Arc::make_mut(member).replaces = Some(old);
         Ok(())
     }
 
-    /// True when it is news.
+    /// Returns whether the state changed.
     pub(super) fn set_suffrage(&mut self, node: NodeId, suffrage: Suffrage) -> Result<bool, Refusal> {
         let member = self.get(node).ok_or(Refusal::UnknownNode)?;
         if member.suffrage == suffrage {
             return Ok(false);
         }
         self.check_not_last_voter(node)?;
-        let member = self.table.get_mut(&node).expect("it was just found");
+        let member = self.table.get_mut(&node).expect("the member was just found");
         Arc::make_mut(member).suffrage = suffrage;
         Ok(true)
     }
@@ -333,53 +334,56 @@ impl Members {
         if votes && !another { Err(Refusal::LastVoter) } else { Ok(()) }
     }
 
-    /// From a snapshot.
+    /// Restores a member from a snapshot.
     pub(super) fn restore(&mut self, member: Member) -> Result<(), &'static str> {
         if self.by_name(&member.name).is_some() {
-            return Err("two members of one name");
+            return Err("two members with the same name");
         }
         match self.table.insert(member.id, Arc::new(member)) {
             None => Ok(()),
-            Some(_) => Err("two members of one id"),
+            Some(_) => Err("two members with the same id"),
         }
     }
 
     pub(super) fn check(&self, applied: u64, version: u32) -> Result<(), &'static str> {
         let voters = self.iter().filter(|member| member.suffrage == Suffrage::Voter).count();
-        ensure(voters > 0 || self.is_empty(), "members and none of them votes")?;
+        ensure(voters > 0 || self.is_empty(), "members but no voter")?;
         for member in self.iter() {
             ensure(member.id.0 <= applied, "a node id above the applied index")?;
-            ensure(member.taken_at <= applied, "segments taken above the applied index")?;
-            ensure(member.speaks >= version, "a member that does not speak the cluster's version")?;
-            let alike = |other: &&Member| {
+            ensure(member.deposed_at <= applied, "a member deposed above the applied index")?;
+            ensure(member.max_version >= version, "a member that does not support the cluster version")?;
+            let conflicts = |other: &&Member| {
                 other.id != member.id
                     && (other.name == member.name
                         || other.key == member.key
                         || (other.incarnation == member.incarnation && member.incarnation.0 != 0))
             };
-            ensure(self.iter().find(alike).is_none(), "two members alike")?;
+            ensure(
+                self.iter().find(conflicts).is_none(),
+                "two members with the same name, key or incarnation",
+            )?;
         }
         Ok(())
     }
 }
 
-/// The start of a process, as it tells it.
+/// The attributes that a process reports when it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
-    /// Fresh from the random source, never zero.
+pub struct ProcessStart {
+    /// Newly generated at random; never zero.
     pub incarnation: Incarnation,
     pub address: String,
     pub software: String,
-    pub speaks: u32,
+    pub max_version: u32,
     /// UTC.
     pub at: Millis,
 }
 
 fn check_texts(address: &str, software: &str) -> Result<(), Refusal> {
-    let good = |text: &str| {
+    let is_valid = |text: &str| {
         !text.is_empty() && text.len() <= ADDRESS_LEN_MAX && text.bytes().all(|c| c.is_ascii_graphic())
     };
-    if good(address) && good(software) { Ok(()) } else { Err(Refusal::BadAddress) }
+    if is_valid(address) && is_valid(software) { Ok(()) } else { Err(Refusal::BadAddress) }
 }
 
 /// Turns a broken invariant into an error that names it.

@@ -1,19 +1,19 @@
-//! The replicated state: what every node knows, changed by the log and by nothing else.
+//! The replicated state, which changes only by applying log entries.
 //!
 //! ```text
-//!   members    who belongs, which process runs          segments   who owns what, in which epoch
-//!   sas        IKE SAs with their children              blocks     which ESP numbers may be sent
-//!   pools      inner addresses                          config     the gateway configuration, its revisions
-//!   tokens     who may join                           authority  who signs nodes into the cluster
-//!   cookies    the secret of IKE_SA_INIT cookies        version    the cluster's name and version
-//!   farewells  what stays of IKE SAs that have ended    stale      what predates the last discontinuity
+//!   members     nodes and their running processes    segments  owner and epoch of each segment
+//!   sas         IKE SAs and their Child SAs          blocks    ESP sequence number grants
+//!   pools       inner address leases                 config    gateway configuration revisions
+//!   tokens      join tokens                          ca        CA that signs node certificates
+//!   cookies     IKE_SA_INIT cookie secret            version   cluster name and version
+//!   tombstones  recently deleted IKE SAs             stale     SAs that predate the last discontinuity
 //! ```
 //!
-//! `State` is a persistent value: a clone costs nothing and stays as it is, so readers hold one while the next
-//! command is applied. `apply` is a function of the state, the index and the command: no clock, no randomness, no
-//! order that depends on memory. Nodes with the same applied index therefore have the same `digest` (I10).
+//! `State` is a persistent data structure: clones are cheap and independent, so readers can hold one while the next
+//! command is applied. `apply` depends only on the state, the index and the command, never on a clock, randomness or
+//! memory layout. Nodes with the same applied index therefore have the same `digest` (I10).
 //!
-//! A refused command changes nothing: it works on a copy, which is dropped.
+//! A refused command changes nothing, because it runs on a copy that is then dropped.
 
 mod blocks;
 mod ca;
@@ -36,29 +36,29 @@ mod version;
 #[cfg(test)]
 mod tests;
 
-pub use blocks::{Reserve, Wanted};
-pub use ca::{Authority, KeyHash};
+pub use blocks::{BlockRequest, Reserve};
+pub use ca::{Ca, KeyHash};
 pub use codec::DecodeError;
 pub use command::{AddMember, Command, CreateCluster};
 pub use config::{Configuration, Configurations, Configure};
 pub use cookies::{Cookies, RotateCookieSecret};
-pub use members::{Draining, Member, Members, NewMember, NodeId, Pardon, Start, Suffrage, VotersAt};
+pub use members::{Draining, Member, Members, NewMember, NodeId, ProcessStart, Suffrage, Unfence, VotersAt};
 pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
-pub use pools::{Lease, Leases, Tenure};
+pub use pools::{Lease, LeaseStatus, Leases};
 pub use sas::{SaCount, Sas};
 pub use segments::{Assign, Cause, Grant, Owner, SegmentState, Segments, SetStandby, Takeover};
 pub use snapshot::{SnapshotDecoder, SnapshotError};
 pub use stale::Stale;
 pub use tokens::{CreateToken, Token, TokenId, TokenProof, TokenUse, Tokens};
-pub use tombstones::Farewells;
-pub use version::{Cluster, ClusterId, not_spoken, speaks};
+pub use tombstones::Tombstones;
+pub use version::{Cluster, ClusterId, supported_version, unsupported_version_message};
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipsec::mutants::Mutant;
 use ipsec::policy::{Identity, Network};
-use ipsec::record::{ChildRecord, Farewell, Guard, IkeRecord};
+use ipsec::record::{ChildRecord, Guard, IkeRecord, Tombstone};
 use ipsec::types::{ChildSpi, Segment, Spi};
 
 #[derive(Clone, Debug, Default)]
@@ -71,19 +71,19 @@ pub struct State {
     leases: Leases,
     configurations: Configurations,
     cookies: Cookies,
-    farewells: Farewells,
+    tombstones: Tombstones,
     tokens: Tokens,
     stale: Stale,
 }
 
 impl State {
-    /// Applies the command at `index` of the log. Entries that are none of ours (membership, blank) are not passed
-    /// here, so indices may jump, but never stay or fall.
+    /// Applies the command at log index `index`. Indices strictly increase but may have gaps, because membership and
+    /// blank entries are not passed here.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         assert!(index > self.applied, "each index is applied once, in order");
         let mut next = self.clone();
         next.applied = index;
-        match next.run(command) {
+        match next.execute(command) {
             Ok((effect, mut touched)) => {
                 touched.sort_unstable();
                 touched.dedup();
@@ -94,19 +94,19 @@ impl State {
         }
     }
 
-    /// The command at `index` is refused for a reason that lies outside of this state, the same on every node.
+    /// Refuses the command at `index` for a reason external to this state. Every node must reach the same decision.
     pub fn refuse(&mut self, index: u64, refusal: Refusal) -> Outcome {
         assert!(index > self.applied, "each index is applied once, in order");
         self.applied = index;
         Outcome { index, touched: Vec::new(), result: Err(refusal) }
     }
 
-    fn run(&mut self, command: &Command) -> Result<(Effect, Vec<Touched>), Refusal> {
+    fn execute(&mut self, command: &Command) -> Result<(Effect, Vec<Touched>), Refusal> {
         if let Command::CreateCluster(create) = command {
             return self.create(create);
         }
         let version = self.cluster.as_ref().ok_or(Refusal::NoCluster)?.version;
-        self.check_begun(command)?;
+        self.check_supported(command)?;
         match command {
             Command::CreateCluster(_) => Err(Refusal::AlreadyCreated),
             Command::AddMember(add) => {
@@ -121,14 +121,14 @@ impl State {
                 Ok((Effect::Done, touch_segments(orphaned, Touched::Members)))
             }
             Command::RemoveMember { node } => {
-                let stood_by = self.segments.forget(*node)?;
+                let former_standby = self.segments.remove_node(*node)?;
                 self.members.remove(*node)?;
-                Ok((Effect::Done, touch_segments(stood_by, Touched::Members)))
+                Ok((Effect::Done, touch_segments(former_standby, Touched::Members)))
             }
             Command::Assign(assign) => {
                 let deposed = self.segments.deposed_by(assign);
                 let assigned = self.segments.assign(assign, &self.members)?;
-                deposed.iter().for_each(|&node| self.members.deposed(node, self.applied));
+                deposed.iter().for_each(|&node| self.members.mark_deposed(node, self.applied));
                 for &(segment, epoch) in &assigned {
                     blocks::renew(&mut self.sas, segment, epoch);
                 }
@@ -154,22 +154,22 @@ impl State {
                 }
                 Ok((Effect::Done, vec![Touched::Members]))
             }
-            Command::Pardon(pardon) => {
-                self.members.pardon(pardon)?;
+            Command::Unfence(pardon) => {
+                self.members.unfence(pardon)?;
                 Ok((Effect::Done, vec![Touched::Members]))
             }
             Command::Sa(change) => {
                 self.segments.check_guard(&change.guard, &self.members)?;
-                // Who recorded the messages that began an SA could begin it again, after its end.
+                // Otherwise, replaying the initial exchanges could re-establish a deleted SA.
                 //= CL-20
-                if change.begins().any(|spi| self.farewells.get(spi).is_some()) {
+                if change.created_spis().any(|spi| self.tombstones.get(spi).is_some()) {
                     return Err(ipsec::record::Refusal::SpiTaken.into());
                 }
                 let before = self.sas.clone();
                 let written = self.sas.apply(&mut self.leases, self.applied, change)?;
-                self.stale.follow(change, &written, &before, &self.sas);
+                self.stale.update(change, &written, &before, &self.sas);
                 for &ended in written.iter().filter(|&&spi| self.sas.get(spi).is_none()) {
-                    self.farewells.add(self.applied, change.farewell(ended));
+                    self.tombstones.add(self.applied, change.tombstone(ended));
                 }
                 Ok((Effect::Done, written.into_iter().map(Touched::Ike).collect()))
             }
@@ -209,27 +209,28 @@ impl State {
         }
     }
 
-    /// Whether the version in force has this command. A proposer asks first: nodes that do not know it would stop.
-    pub fn check_begun(&self, command: &Command) -> Result<(), Refusal> {
-        let needs = command.since();
+    /// Checks that the current cluster version supports `command`. Proposers call this first, because a node stops on a
+    /// command that it cannot decode.
+    pub fn check_supported(&self, command: &Command) -> Result<(), Refusal> {
+        let needs = command.min_version();
         let current = self.cluster.as_ref().map_or(1, |cluster| cluster.version);
-        if needs > current { Err(Refusal::NotBegun { needs, current }) } else { Ok(()) }
+        if needs > current { Err(Refusal::VersionTooLow { needs, current }) } else { Ok(()) }
     }
 
-    /// A join that was cut off and comes again, with the same key, finds itself and takes no second use.
+    /// Adds a member. Retrying an interrupted join with the same key returns the same id without using the token again.
     fn add_member(&mut self, add: &AddMember, version: u32) -> Result<(NodeId, Vec<Touched>), Refusal> {
-        if let Some(member) = self.members.joined_before(&add.member.name, add.key) {
+        if let Some(member) = self.members.by_name_and_key(&add.member.name, add.key) {
             return Ok((member.id, Vec::new()));
         }
-        let reused = add.replaces.filter(|_| Mutant::OldNode.lives());
+        let reused = add.replaces.filter(|_| Mutant::OldNode.is_injected());
         let id = reused.unwrap_or(NodeId(self.applied));
-        let suffrage = self.tokens.take(&add.token, add.at)?;
+        let suffrage = self.tokens.consume(&add.token, add.at)?;
         let mut touched = vec![Touched::Members, Touched::Tokens];
         match add.replaces {
             None => self.members.add(id, &add.member, add.key, suffrage, add.at, version)?,
             Some(old) => {
-                let stood_by = self.segments.forget(old)?;
-                touched.extend(stood_by.into_iter().map(Touched::Segment));
+                let former_standby = self.segments.remove_node(old)?;
+                touched.extend(former_standby.into_iter().map(Touched::Segment));
                 self.members.replace(old, id, &add.member, add.key, suffrage, add.at, version)?;
             }
         }
@@ -243,15 +244,15 @@ impl State {
         if create.founder.0 >= self.applied {
             return Err(Refusal::UnknownNode);
         }
-        let cluster = Cluster::create(&create.name, create.id, &create.authority, create.at)?;
-        let CreateCluster { founder, founder_as, founder_key, at, .. } = create;
-        self.members.add(*founder, founder_as, *founder_key, Suffrage::Voter, *at, cluster.version)?;
+        let cluster = Cluster::create(&create.name, create.id, &create.ca, create.at)?;
+        let CreateCluster { founder, founder_member, founder_key, at, .. } = create;
+        self.members.add(*founder, founder_member, *founder_key, Suffrage::Voter, *at, cluster.version)?;
         self.cluster = Some(cluster);
         Ok((Effect::Joined(create.founder), vec![Touched::Cluster, Touched::Members]))
     }
 
-    /// All invariants of all tables and between them. For what comes from outside (a snapshot) and for tests; the
-    /// tables assert their own in each apply.
+    /// Checks all invariants within and between the tables. Used for external input (snapshots) and in tests; during
+    /// `apply`, each table asserts its own invariants.
     pub fn check(&self) -> Result<(), &'static str> {
         let version = self.cluster.as_ref().map_or(0, |cluster| cluster.version);
         self.members.check(self.applied, version)?;
@@ -260,25 +261,25 @@ impl State {
         self.leases.check(self.applied)?;
         self.configurations.check()?;
         self.cookies.check()?;
-        self.farewells.check(self.applied)?;
+        self.tombstones.check(self.applied)?;
         self.tokens.check()?;
         for record in self.sas.iter() {
             let grant = self.segments.get(record.segment());
             let fits = record.children.iter().all(|child| child.block.epoch == grant.epoch);
-            members::ensure(fits, "a child whose block is not of its segment's epoch")?;
+            members::ensure(fits, "a Child SA whose block is not from its segment's epoch")?;
         }
         Ok(())
     }
 }
 
-/// What readers ask.
+/// Queries.
 impl State {
-    /// The index of the last command applied here.
+    /// Returns the index of the last applied command.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// `None` before `CreateCluster`.
+    /// Returns `None` before `CreateCluster`.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.cluster.as_ref()
     }
@@ -295,7 +296,7 @@ impl State {
         self.segments.get(segment)
     }
 
-    /// True when the guard's process may act on its segment now.
+    /// Returns whether the guard's process may currently act on its segment.
     pub fn holds(&self, guard: &Guard) -> bool {
         self.segments.holds(guard)
     }
@@ -304,7 +305,7 @@ impl State {
         &self.sas
     }
 
-    /// In the order of their SPIs.
+    /// Returns all IKE SA records in SPI order.
     pub fn records(&self) -> impl Iterator<Item = &Arc<IkeRecord>> {
         self.sas.iter()
     }
@@ -317,17 +318,17 @@ impl State {
         self.sas.of_segment(segment)
     }
 
-    /// The IKE SAs of a peer, in all segments.
+    /// Returns the IKE SAs of `peer` in all segments.
     pub fn records_of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Arc<IkeRecord>> {
         self.sas.of_peer(peer)
     }
 
-    /// The child that has this inbound SPI, with its IKE SA.
+    /// Returns the Child SA with this inbound SPI, and its IKE SA.
     pub fn find_child(&self, spi_in: ChildSpi) -> Option<(&Arc<IkeRecord>, &ChildRecord)> {
         self.sas.find_child(spi_in)
     }
 
-    /// Also finds free addresses, for proposers.
+    /// Returns the lease table, which proposers also use to find free addresses.
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
@@ -336,29 +337,29 @@ impl State {
         self.leases.get(address)
     }
 
-    /// What `peer` has in `network`, else what it had there last.
+    /// Returns the current lease of `peer` in `network`, or else its most recently released one.
     pub fn lease_for(&self, peer: &Identity, network: &Network) -> Option<&Lease> {
         self.leases.lease_for(peer, network)
     }
 
-    /// What is in force.
+    /// Returns the active configuration.
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
         self.configurations.current()
     }
 
-    /// Oldest first; the last is in force.
+    /// Returns the retained revisions, oldest first. The last one is active.
     pub fn history(&self) -> impl DoubleEndedIterator<Item = &Arc<Configuration>> {
         self.configurations.history()
     }
 
-    /// A revision that is still kept.
+    /// Returns a revision if it is still retained.
     pub fn revision(&self, revision: u64) -> Option<&Arc<Configuration>> {
         self.configurations.get(revision)
     }
 
-    /// What stays of an IKE SA that has ended a short while ago.
-    pub fn farewell(&self, spi: Spi) -> Option<&Arc<Farewell>> {
-        self.farewells.get(spi)
+    /// Returns the tombstone of a recently deleted IKE SA.
+    pub fn tombstone(&self, spi: Spi) -> Option<&Arc<Tombstone>> {
+        self.tombstones.get(spi)
     }
 
     pub fn cookies(&self) -> &Cookies {

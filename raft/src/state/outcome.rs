@@ -1,7 +1,7 @@
-//! What came of a command: its effect, or why it counted for nothing, and which parts of the state it touched.
+//! The outcome of a command: its effect or the reason for its refusal, and the parts of the state that it touched.
 //!
-//! Every node computes the same outcome at the same index. The proposer takes its answer from it; the actors take
-//! from `touched` what to read again.
+//! Every node computes the same outcome at the same index. The proposer uses it as its result, and the actors use
+//! `touched` to decide what to reread.
 
 use std::fmt;
 
@@ -13,31 +13,31 @@ use super::members::NodeId;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome {
     pub index: u64,
-    /// Sorted, each part once. Empty after a refusal.
+    /// Sorted, without duplicates. Empty after a refusal.
     pub touched: Vec<Touched>,
     pub result: Result<Effect, Refusal>,
 }
 
-/// A part of the state that has another value than before.
+/// A part of the state that has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Touched {
-    /// Name, version.
+    /// The cluster name or version.
     Cluster,
     Members,
-    /// Its grant; when the epoch is another, all its records too, since each child has a new block.
+    /// The segment's grant. A new epoch also changes all its records, because each Child SA gets a new block.
     Segment(Segment),
-    /// The record of an IKE SA, made, changed or ended.
+    /// An IKE SA record that was created, changed or deleted.
     Ike(Spi),
     Configuration,
     Cookies,
     Tokens,
 }
 
-/// What a command did.
+/// The effect of an accepted command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     Done,
-    /// It was so before: saying it twice does no harm.
+    /// The command is idempotent and had already taken effect.
     Unchanged,
     /// The id of the new member.
     Joined(NodeId),
@@ -50,20 +50,20 @@ pub enum Effect {
     CookieSecret(u32),
 }
 
-/// What each child of a `Reserve` may use now, and which ones got nothing.
+/// The result of a `Reserve`: the current block of each Child SA, and the Child SAs that were skipped.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Reserved {
     pub granted: Vec<(ChildSpi, Block)>,
-    /// Gone meanwhile, or at its last number.
-    pub passed_over: Vec<(ChildSpi, record::Refusal)>,
+    /// Child SAs that no longer exist or have no sequence numbers left.
+    pub skipped: Vec<(ChildSpi, record::Refusal)>,
 }
 
-/// Why a command counted for nothing.
+/// The reason why a command was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    /// Of a change to an SA, or of anything that carries a guard.
+    /// An SA change or another guarded command was refused.
     Record(record::Refusal),
-    /// `CreateCluster` comes first.
+    /// `CreateCluster` has not been applied yet.
     NoCluster,
     AlreadyCreated,
     BadName,
@@ -71,45 +71,45 @@ pub enum Refusal {
     NameTaken,
     TooManyMembers,
     LastMember,
-    /// Nobody would be left to vote.
+    /// No voter would remain.
     LastVoter,
     /// Another member has that key.
     KeyTaken,
     TokenUnknown,
     TokenExpired,
     TokenUsedUp,
-    /// Without uses, without a lifetime, or with an id that is taken.
+    /// The token has no uses, no lifetime, or a duplicate id.
     BadToken,
     TooManyTokens,
     UnknownNode,
-    /// Zero, of another node, or named by a grant: only fresh ones count.
+    /// The incarnation is zero, belongs to another node, or appears in a grant.
     BadIncarnation,
-    /// Another process of the node has started meanwhile.
+    /// Another process of the node has started since the proposal.
     IncarnationChanged {
         current: Incarnation,
     },
-    /// Another process of the node runs than the one named.
+    /// The given incarnation is not the node's running process.
     NotRunning,
-    /// Its segments must be assigned elsewhere first.
+    /// The node's segments must be reassigned first.
     OwnsSegments,
     SoftwareTooOld {
         needs: u32,
     },
-    /// The node was pardoned since then.
-    StandingChanged {
+    /// The node was unfenced since the proposal.
+    FenceGenerationChanged {
         current: u64,
     },
-    /// Another process of the promising node runs, or it is no promise that counts.
-    PromiseForgotten {
+    /// The granting node has restarted, or is the fenced node itself.
+    FenceGrantLost {
         node: NodeId,
     },
-    /// The promisers are not in order.
-    BadPromisers,
-    /// Promises were counted by other voters than those of now.
+    /// The list of granters is not sorted.
+    BadGranters,
+    /// The voters have changed since the fence grants were counted.
     VotersChanged,
-    /// The segments of an assignment are none, or not in order.
+    /// The list of segments is empty or not sorted.
     BadSegments,
-    /// The segment was assigned meanwhile.
+    /// The segment was reassigned since the proposal.
     EpochChanged {
         segment: Segment,
         current: Epoch,
@@ -118,8 +118,8 @@ pub enum Refusal {
     EpochsExhausted {
         segment: Segment,
     },
-    /// The segment's state does not allow it.
-    NotInThisState {
+    /// The segment's state does not allow the command.
+    WrongSegmentState {
         segment: Segment,
     },
     /// The standby is the owner itself.
@@ -135,11 +135,11 @@ pub enum Refusal {
     VersionNotHigher {
         current: u32,
     },
-    VersionNotSpoken {
+    VersionNotSupported {
         node: NodeId,
     },
-    /// The command belongs to a later cluster version.
-    NotBegun {
+    /// The command requires a later cluster version.
+    VersionTooLow {
         needs: u32,
         current: u32,
     },
@@ -156,65 +156,65 @@ impl fmt::Display for Refusal {
         f.write_str(match self {
             Refusal::Record(refusal) => return refusal.fmt(f),
             Refusal::SoftwareTooOld { needs } => {
-                return write!(f, "the node's software does not speak cluster version {needs}");
+                return write!(f, "the node's software does not support cluster version {needs}");
             }
             Refusal::EpochChanged { segment, current } => {
-                return write!(f, "segment {segment} is at epoch {current} meanwhile");
+                return write!(f, "segment {segment} has advanced to epoch {current}");
             }
             Refusal::EpochsExhausted { segment } => {
-                return write!(f, "segment {segment} has used up its epochs");
+                return write!(f, "segment {segment} has exhausted its epochs");
             }
-            Refusal::NotInThisState { segment } => {
-                return write!(f, "segment {segment} is not in a state that allows it");
+            Refusal::WrongSegmentState { segment } => {
+                return write!(f, "the state of segment {segment} does not allow this change");
             }
             Refusal::ConfigurationChanged { current } => {
-                return write!(f, "the configuration is at revision {current} meanwhile");
+                return write!(f, "the configuration has changed to revision {current}");
             }
             Refusal::CookieSecretChanged { current } => {
-                return write!(f, "the cookie secret is at version {current} meanwhile");
+                return write!(f, "the cookie secret has changed to version {current}");
             }
             Refusal::IncarnationChanged { current } => {
-                return write!(f, "process {current} of that node has started meanwhile");
+                return write!(f, "the node has restarted as process {current}");
             }
-            Refusal::StandingChanged { current } => {
-                return write!(f, "the node was pardoned meanwhile: its standing is {current}");
+            Refusal::FenceGenerationChanged { current } => {
+                return write!(f, "the node was unfenced; its fence generation is now {current}");
             }
-            Refusal::PromiseForgotten { node } => {
-                return write!(f, "node {node} has started anew, and forgotten its promise");
+            Refusal::FenceGrantLost { node } => {
+                return write!(f, "node {node} has restarted and lost its fence grant");
             }
             Refusal::VersionNotHigher { current } => {
-                return write!(f, "the cluster is at version {current} already");
+                return write!(f, "the cluster is already at version {current}");
             }
-            Refusal::VersionNotSpoken { node } => {
-                return write!(f, "node {node} does not speak that version");
+            Refusal::VersionNotSupported { node } => {
+                return write!(f, "node {node} does not support that version");
             }
-            Refusal::NotBegun { needs, current } => {
-                return write!(f, "that begins with cluster version {needs}, and {current} is in force");
+            Refusal::VersionTooLow { needs, current } => {
+                return write!(f, "requires cluster version {needs}; the current version is {current}");
             }
-            Refusal::NoCluster => "there is no cluster yet",
-            Refusal::AlreadyCreated => "the cluster exists already",
-            Refusal::BadName => "a name must be 1 to 64 printable characters without blanks",
-            Refusal::BadAddress => "an address must be 1 to 256 printable characters without blanks",
+            Refusal::NoCluster => "the cluster is not initialized",
+            Refusal::AlreadyCreated => "the cluster already exists",
+            Refusal::BadName => "a name must be 1 to 64 printable characters without spaces",
+            Refusal::BadAddress => "an address must be 1 to 256 printable characters without spaces",
             Refusal::NameTaken => "another member has that name",
-            Refusal::TooManyMembers => "the cluster has its most members",
-            Refusal::LastMember => "the last member stays",
-            Refusal::LastVoter => "the last voter stays one",
+            Refusal::TooManyMembers => "the cluster has reached its member limit",
+            Refusal::LastMember => "the last member cannot be removed",
+            Refusal::LastVoter => "the last voter cannot be removed or demoted",
             Refusal::KeyTaken => "another member has that key",
-            Refusal::TokenUnknown => "the cluster knows no such token",
+            Refusal::TokenUnknown => "the token is unknown to the cluster",
             Refusal::TokenExpired => "the token has expired",
             Refusal::TokenUsedUp => "the token is used up",
-            Refusal::BadToken => "a token needs a use, a lifetime and an id of its own",
-            Refusal::TooManyTokens => "there are too many tokens; wait until some have expired",
+            Refusal::BadToken => "a token needs at least one use, a lifetime and a unique id",
+            Refusal::TooManyTokens => "too many tokens; wait until some expire",
             Refusal::UnknownNode => "no such member",
             Refusal::BadIncarnation => "the incarnation is zero or was used before",
             Refusal::NotRunning => "another process of that node is running",
             Refusal::OwnsSegments => "the node still owns segments",
-            Refusal::BadSegments => "the segments are none or not in order",
-            Refusal::BadPromisers => "the promisers are not in order",
-            Refusal::VotersChanged => "the voters have changed meanwhile",
+            Refusal::BadSegments => "the segment list is empty or not sorted",
+            Refusal::BadGranters => "the list of fence granters is not sorted",
+            Refusal::VotersChanged => "the set of voters has changed",
             Refusal::StandbyIsOwner => "the standby is the owner",
-            Refusal::TooLarge => "it is too large",
-            Refusal::BadCookieSecret => "a cookie secret has 32 octets",
+            Refusal::TooLarge => "the size limit is exceeded",
+            Refusal::BadCookieSecret => "the cookie secret must be a new 32-byte value",
         })
     }
 }

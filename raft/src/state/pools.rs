@@ -1,13 +1,12 @@
-//! Inner addresses: who has one, and who had it last.
+//! Leases of inner addresses: the current or last holder of each.
 //!
-//! An address is held by one IKE SA or remembered for the peer that had it, so that a client that connects again
-//! gets the same one. Which pool it is from is not noted: pools are ranges in the configuration, which may change
-//! under leases that live on.
+//! An address is either held by one IKE SA or remembered for its last peer, so that a reconnecting client gets the same
+//! address. Leases do not record their pool, because the configured ranges may change while a lease exists.
 //!
-//! Invariants: one holder for an address (I9); the indices list exactly what the table says; at most
-//! `RELEASED_MAX` addresses are remembered without a holder.
+//! Invariants: an address has at most one holder (I9); the indices match the table exactly; at most `RELEASED_MAX`
+//! released addresses are remembered.
 //!
-//! `free_address` is for proposers: apply never chooses, it only checks.
+//! Proposers choose addresses with `free_address`; `apply` only validates the choice.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -24,16 +23,16 @@ use super::members::ensure;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     pub address: IpAddr,
-    /// Who has it, or had it last.
+    /// The current or last holder.
     pub peer: Identity,
-    pub tenure: Tenure,
+    pub status: LeaseStatus,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Tenure {
-    /// By the IKE SA of that SPI (ours).
+pub enum LeaseStatus {
+    /// Held by the IKE SA with this local SPI.
     Held(Spi),
-    /// Free for others when nothing else is; given back at that log index.
+    /// Released at this log index. Given to another peer only if no unused address is found.
     Released(u64),
 }
 
@@ -50,11 +49,11 @@ pub struct Leases {
 /// The bits in which the addresses of one block differ.
 const BLOCK_MASK: u8 = 0xff;
 
-/// How far a search for an address that nobody ever had goes before one that is only remembered is taken.
-const PROBES: usize = 1024;
+/// The number of leases to scan for a never-used address before falling back to a released one.
+const PROBES_MAX: usize = 1024;
 
-/// So many of a peer's own are looked at: one user may have very many devices.
-const OWN_MAX: usize = 64;
+/// The number of a peer's own leases to consider. One user may have very many devices.
+const PEER_LEASES_MAX: usize = 64;
 
 impl Leases {
     pub fn get(&self, address: IpAddr) -> Option<&Lease> {
@@ -65,23 +64,24 @@ impl Leases {
         self.get(address).and_then(Lease::holder)
     }
 
-    /// In the order of their addresses, IPv4 first.
+    /// Returns the leases in address order, IPv4 first.
     pub fn iter(&self) -> impl Iterator<Item = &Lease> {
         self.table.values().map(Arc::as_ref)
     }
 
-    /// Addresses in use.
+    /// Returns the number of addresses in use.
     pub fn held_len(&self) -> usize {
         self.table.len() - self.released.len()
     }
 
-    /// How many addresses of `network` can be leased.
+    /// Returns the number of addresses in `network` that can be leased.
     pub fn capacity(network: &Network) -> u128 {
         let range = Range::usable(network);
         (range.last - range.first).saturating_add(1)
     }
 
-    /// How many of those are in use. Visits the leases of the first and last block, and one counter per block between.
+    /// Counts the held addresses in `network`. Visits the leases of the first and last block, and one counter per block
+    /// between.
     pub fn held_in(&self, network: &Network) -> usize {
         let (range, mask) = (Range::usable(network), u128::from(BLOCK_MASK));
         let addresses = |first: u128, last: u128| range.address(first)..=range.address(last);
@@ -98,47 +98,51 @@ impl Leases {
             + walk(tail_start, range.last)
     }
 
-    /// All that `peer` has or had.
+    /// Returns the current and released leases of `peer`.
     pub fn of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Lease> {
         let first = (peer.clone(), IpAddr::from([0; 4]));
         let last = (peer.clone(), IpAddr::from([u8::MAX; 16]));
         self.by_peer.range(first..=last).filter_map(|(_, address)| self.get(*address))
     }
 
-    /// What `peer` has in `network`, else what it had there last.
+    /// Returns the current lease of `peer` in `network`, or else its most recently released one.
     pub fn lease_for(&self, peer: &Identity, network: &Network) -> Option<&Lease> {
         self.of_peer(peer).filter(|it| network.contains(it.address)).max_by_key(|it| it.recency())
     }
 
-    /// An address of `networks` for a new IKE SA of `peer` in `segment`: one that it had, else `wish`, else one that nobody
-    /// ever had, else the one released longest ago. `busy`: promised by proposals under way. `None`: the pool is empty.
+    /// Chooses an address from `networks` for a new IKE SA of `peer` in `segment`. Prefers, in order: an address that
+    /// the peer had before, `requested`, a never-used address, and the address released longest ago. `busy` excludes
+    /// addresses reserved by pending proposals. Returns `None` if the pool is exhausted.
     ///
-    /// Owners that propose at the same time should rarely meet. So the search for a new one begins where peer and segment
-    /// want it; and who has one already has several devices, which may take any of those that it had.
+    /// To make collisions between concurrent proposers rare, the search for a new address starts at a hash of peer and
+    /// segment. A peer that already holds an address has several devices, so the segment selects among its previous
+    /// addresses.
     pub fn free_address(
         &self,
         networks: impl Iterator<Item = Network> + Clone,
         peer: &Identity,
-        wish: Option<IpAddr>,
+        requested: Option<IpAddr>,
         segment: Segment,
         busy: &dyn Fn(IpAddr) -> bool,
     ) -> Option<IpAddr> {
         let ranges = networks.map(|network| Range::usable(&network));
         let in_range = |address: IpAddr| ranges.clone().any(|range| range.contains(address));
-        let may_have =
+        let is_available =
             |address: IpAddr| self.holder(address).is_none() && in_range(address) && !busy(address);
-        let known: Vec<&Lease> = self.of_peer(peer).take(OWN_MAX).collect();
-        let mut own: Vec<&Lease> = known.iter().copied().filter(|lease| may_have(lease.address)).collect();
+        let known: Vec<&Lease> = self.of_peer(peer).take(PEER_LEASES_MAX).collect();
+        let mut own: Vec<&Lease> =
+            known.iter().copied().filter(|lease| is_available(lease.address)).collect();
         own.sort_by_key(|lease| Reverse(lease.recency()));
         let has_one = known.iter().any(|lease| lease.holder().is_some());
         let device = if has_one { usize::from(segment.0) } else { 0 };
-        let same = |wish: &IpAddr| own.iter().any(|lease| lease.address == *wish);
-        wish.filter(same)
+        let same = |requested: &IpAddr| own.iter().any(|lease| lease.address == *requested);
+        requested
+            .filter(same)
             .or_else(|| own.get(device % own.len().max(1)).map(|lease| lease.address))
-            .or_else(|| wish.filter(|&wish| may_have(wish)))
+            .or_else(|| requested.filter(|&requested| is_available(requested)))
             .or_else(|| {
                 let mut ranges = ranges.clone();
-                ranges.find_map(|range| self.new_near(&range, range.start_for(peer, segment), busy))
+                ranges.find_map(|range| self.unused_near(&range, range.start_for(peer, segment), busy))
             })
             .or_else(|| {
                 let mut oldest = self.released.iter().map(|&(_, address)| address);
@@ -149,13 +153,13 @@ impl Leases {
             })
     }
 
-    /// One that nobody ever had, if there is one not far from `start`.
-    fn new_near(&self, range: &Range, start: u128, busy: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
-        let behind = self.gap(range, start, range.last, PROBES, busy);
-        behind.or_else(|| self.gap(range, range.first, start, PROBES, busy))
+    /// Returns a never-used address near `start`, if there is one.
+    fn unused_near(&self, range: &Range, start: u128, busy: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        let after = self.gap(range, start, range.last, PROBES_MAX, busy);
+        after.or_else(|| self.gap(range, range.first, start, PROBES_MAX, busy))
     }
 
-    /// The first address of `first..=last` without a lease, looking at no more than `probes`.
+    /// Returns the first address in `first..=last` without a lease, scanning at most `probes` leases.
     fn gap(
         &self,
         range: &Range,
@@ -179,12 +183,12 @@ impl Leases {
         None
     }
 
-    /// `spi` is `address`'s from now on. Refused while another holds it.
+    /// Leases `address` to `spi`. Fails if the address is held.
     pub(super) fn take(&mut self, address: IpAddr, spi: Spi, peer: &Identity) -> Result<(), Refusal> {
         if let Some(before) = self.table.get(&address).cloned() {
-            match before.tenure {
-                Tenure::Held(_) => return Err(Refusal::AddressTaken),
-                Tenure::Released(index) => {
+            match before.status {
+                LeaseStatus::Held(_) => return Err(Refusal::AddressTaken),
+                LeaseStatus::Released(index) => {
                     let listed = self.released.remove(&(index, address));
                     assert!(listed.is_some(), "a released address is listed");
                 }
@@ -192,15 +196,15 @@ impl Leases {
             let listed = self.by_peer.remove(&(before.peer.clone(), address));
             assert!(listed.is_some(), "each lease is listed under its peer");
         }
-        self.insert(Lease { address, peer: peer.clone(), tenure: Tenure::Held(spi) });
+        self.insert(Lease { address, peer: peer.clone(), status: LeaseStatus::Held(spi) });
         Ok(())
     }
 
-    /// `spi` gives `address` back at log index `index`. It stays remembered for its peer.
+    /// Releases the lease of `spi` on `address` at log index `index`. The address stays remembered for its peer.
     pub(super) fn release(&mut self, address: IpAddr, spi: Spi, index: u64) {
-        let lease = self.table.get_mut(&address).expect("an SA holds what the leases say it holds");
-        assert_eq!(lease.tenure, Tenure::Held(spi), "only the holder gives back");
-        Arc::make_mut(lease).tenure = Tenure::Released(index);
+        let lease = self.table.get_mut(&address).expect("an SA's address has a lease");
+        assert_eq!(lease.status, LeaseStatus::Held(spi), "only the holder releases a lease");
+        Arc::make_mut(lease).status = LeaseStatus::Released(index);
         self.released.insert((index, address));
         let block = block_of(address);
         match self.held_per_block.get_mut(&block).expect("a held address is counted") {
@@ -221,7 +225,7 @@ impl Leases {
 
     fn insert(&mut self, lease: Lease) {
         self.by_peer.insert((lease.peer.clone(), lease.address));
-        if let Tenure::Released(index) = lease.tenure {
+        if let LeaseStatus::Released(index) = lease.status {
             self.released.insert((index, lease.address));
         } else {
             *self.held_per_block.entry(block_of(lease.address)).or_default() += 1;
@@ -229,50 +233,53 @@ impl Leases {
         self.table.insert(lease.address, Arc::new(lease));
     }
 
-    /// From a snapshot.
+    /// Restores a lease from a snapshot.
     pub(super) fn restore(&mut self, lease: Lease) -> Result<(), &'static str> {
-        ensure(self.get(lease.address).is_none(), "an address twice")?;
+        ensure(self.get(lease.address).is_none(), "a duplicate address")?;
         self.insert(lease);
         Ok(())
     }
 
     pub(super) fn check(&self, applied: u64) -> Result<(), &'static str> {
-        ensure(self.by_peer.len() == self.table.len(), "an index of peers that does not fit the leases")?;
-        ensure(self.released.len() <= RELEASED_MAX, "too many addresses remembered")?;
+        ensure(self.by_peer.len() == self.table.len(), "a peer index that differs from the leases")?;
+        ensure(self.released.len() <= RELEASED_MAX, "too many released addresses")?;
         let mut released = 0;
         for (&address, lease) in &self.table {
-            ensure(lease.address == address, "a lease under another address")?;
-            ensure(self.by_peer.contains(&(lease.peer.clone(), address)), "a lease missing from its peer's")?;
-            if let Tenure::Released(index) = lease.tenure {
+            ensure(lease.address == address, "a lease stored under the wrong address")?;
+            ensure(
+                self.by_peer.contains(&(lease.peer.clone(), address)),
+                "a lease missing from the peer index",
+            )?;
+            if let LeaseStatus::Released(index) = lease.status {
                 released += 1;
-                ensure(index <= applied, "a lease given back in the future")?;
+                ensure(index <= applied, "a lease released above the applied index")?;
                 ensure(self.released.contains(&(index, address)), "a released address that is not listed")?;
             }
         }
         let counted: usize = self.held_per_block.values().sum();
         ensure(counted + released == self.table.len(), "block counts that differ from the leases")?;
-        ensure(released == self.released.len(), "an address listed as released that is not")
+        ensure(released == self.released.len(), "an address wrongly listed as released")
     }
 }
 
 impl Lease {
     pub fn holder(&self) -> Option<Spi> {
-        match self.tenure {
-            Tenure::Held(spi) => Some(spi),
-            Tenure::Released(_) => None,
+        match self.status {
+            LeaseStatus::Held(spi) => Some(spi),
+            LeaseStatus::Released(_) => None,
         }
     }
 
-    /// Higher: held now, or given back later.
+    /// Returns a sort key that is highest for held leases, then for the most recently released.
     fn recency(&self) -> (bool, u64) {
-        match self.tenure {
-            Tenure::Held(_) => (true, 0),
-            Tenure::Released(index) => (false, index),
+        match self.status {
+            LeaseStatus::Held(_) => (true, 0),
+            LeaseStatus::Released(index) => (false, index),
         }
     }
 }
 
-/// The addresses of a network that clients may have, as numbers.
+/// The assignable addresses of a network, as integers.
 struct Range {
     v4: bool,
     first: u128,
@@ -296,7 +303,7 @@ impl Range {
         address.is_ipv4() == self.v4 && (self.first..=self.last).contains(&number(address))
     }
 
-    /// FNV-1a over both; any spread will do.
+    /// Returns the start of the search: an FNV-1a hash of peer and segment. Any well-distributed hash would do.
     fn start_for(&self, peer: &Identity, segment: Segment) -> u128 {
         let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
         for &octet in [segment.0, peer.kind as u8].iter().chain(&peer.data) {

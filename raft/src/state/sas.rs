@@ -1,11 +1,11 @@
-//! The IKE SAs with their children: all records of the cluster, on every node.
+//! The records of all IKE SAs in the cluster, with their Child SAs.
 //!
-//! `ipsec::record` is the only code that changes a record; this file decides whether its result may be written:
-//! what concerns one record is checked there, what crosses records is checked here.
+//! Only `ipsec::record` changes a record, and it checks the rules within one record. This module checks the rules that
+//! span records before it stores the result.
 //!
-//! Invariants: a record stands under its own SPI; an inbound child SPI belongs to one record, in the segment of
-//! that record; the indices by child and by peer list exactly the records; a revision rises with every write and `granted`
-//! never falls; what a record holds of the pools is what the leases say it holds.
+//! Invariants: a record is stored under its own SPI; an inbound Child SA SPI belongs to one record and lies in that
+//! record's segment; the Child SA and peer indices match the records exactly; every write increases the revision;
+//! `granted` never decreases; a record's inner addresses match the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,21 +23,21 @@ use super::pools::Leases;
 #[derive(Clone, Debug, Default)]
 pub struct Sas {
     records: OrdMap<Spi, Arc<IkeRecord>>,
-    /// Our inbound child SPIs, with the IKE SA that has them.
+    /// The IKE SA of each inbound Child SA SPI.
     children: OrdMap<ChildSpi, Spi>,
     by_peer: OrdSet<(Identity, Spi)>,
     /// Derived from `records`, so that metrics need not walk them. Not part of a snapshot.
     counts: OrdMap<Segment, SaCount>,
 }
 
-/// How many SAs some segments have.
+/// The number of SAs in a set of segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SaCount {
     pub ike: u64,
     pub children: u64,
 }
 
-/// New value of each record that a change touches, `None` where it ends.
+/// The new value of each record that a change touches; `None` for a deletion.
 type Writes = BTreeMap<Spi, Option<IkeRecord>>;
 
 impl Sas {
@@ -45,7 +45,7 @@ impl Sas {
         self.records.get(&spi)
     }
 
-    /// In the order of their SPIs, so segment by segment.
+    /// Returns the records in SPI order, which groups them by segment.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<IkeRecord>> {
         self.records.values()
     }
@@ -99,8 +99,8 @@ impl Sas {
         count.children -= record.children.len() as u64;
     }
 
-    /// Applies a change whose guard was checked; `index` is its place in the log. Returns which records it wrote.
-    /// A refusal may leave `self` and `leases` half changed: the caller works on copies.
+    /// Applies a change whose guard was checked, at log index `index`. Returns the SPIs of the written records. A
+    /// refusal may leave `self` and `leases` partly changed, so the caller must pass copies.
     pub(super) fn apply(
         &mut self,
         leases: &mut Leases,
@@ -116,7 +116,7 @@ impl Sas {
         Ok(written)
     }
 
-    /// What would be our own fault once it stood in a record is refused while it is still a proposal.
+    /// Refuses a step that would violate an internal invariant once stored in a record.
     fn check_step(&self, change: &Change, step: &Step) -> Result<(), Refusal> {
         match step {
             Step::Establish(record) | Step::AddIke(record) => {
@@ -137,12 +137,12 @@ impl Sas {
         }
     }
 
-    /// Also an SPI that the same change gives up is not free: its numbers would start again.
+    /// Refuses an SPI in use, even one that the same change releases, because its sequence numbers would restart.
     fn check_new_child(&self, child: &ChildRecord) -> Result<(), Refusal> {
         if self.children.contains_key(&child.spi_in) { Err(Refusal::SpiTaken) } else { Ok(()) }
     }
 
-    /// What the records hold of the pools goes where the records say.
+    /// Updates the leases to match the inner addresses of the written records.
     //= IK-63
     fn move_leases(&self, leases: &mut Leases, index: u64, writes: &Writes) -> Result<(), Refusal> {
         let mut held: BTreeMap<IpAddr, Spi> = BTreeMap::new();
@@ -174,17 +174,20 @@ impl Sas {
             assert!(listed.is_some(), "each record is listed under its peer");
             for child in &old.children {
                 let holder = self.children.remove(&child.spi_in);
-                assert_eq!(holder, Some(spi), "the index knows each child");
+                assert_eq!(holder, Some(spi), "each Child SA is indexed");
                 granted.insert(child.spi_in, child.granted);
             }
         }
         for (spi, record) in writes {
             let Some(record) = record else { continue };
-            assert_eq!(record.spi, spi, "a record stands under its own SPI");
-            assert!(revisions.get(&spi).is_none_or(|&old| old < record.revision), "a revision rises");
+            assert_eq!(record.spi, spi, "a record is stored under its own SPI");
+            assert!(
+                revisions.get(&spi).is_none_or(|&old| old < record.revision),
+                "each write increases the revision"
+            );
             for child in &record.children {
                 let before = granted.get(&child.spi_in).copied().unwrap_or_default();
-                assert!(child.granted >= before, "granted numbers never fall");
+                assert!(child.granted >= before, "granted numbers never decrease");
                 let holder = self.children.insert(child.spi_in, spi);
                 assert_eq!(holder, None, "an inbound SPI belongs to one record");
             }
@@ -194,8 +197,8 @@ impl Sas {
         }
     }
 
-    /// Lets the blocks of a child be changed; `None` when there is no such child. The revision stays: blocks and
-    /// decisions do not race.
+    /// Runs `change` to update the block of a Child SA; returns `None` if the SA does not exist. The revision is
+    /// unchanged, so that reservations do not conflict with IKE changes.
     pub(super) fn with_child<T>(
         &mut self,
         ike: Spi,
@@ -205,44 +208,47 @@ impl Sas {
         if self.children.get(&spi_in) != Some(&ike) {
             return None;
         }
-        let record = Arc::make_mut(self.records.get_mut(&ike).expect("the index names a record"));
+        let record = Arc::make_mut(self.records.get_mut(&ike).expect("the indexed record exists"));
         let child = record.children.iter_mut().find(|child| child.spi_in == spi_in);
-        Some(change(child.expect("the index names a child of it")))
+        Some(change(child.expect("the indexed Child SA exists")))
     }
 
-    /// The same for all records of a segment.
+    /// Like `with_child`, for all records of a segment.
     pub(super) fn with_records(&mut self, segment: Segment, mut change: impl FnMut(&mut IkeRecord)) {
         let spis: Vec<Spi> = self.of_segment(segment).map(|record| record.spi).collect();
         for spi in spis {
-            change(Arc::make_mut(self.records.get_mut(&spi).expect("it was there a moment ago")));
+            change(Arc::make_mut(self.records.get_mut(&spi).expect("the record was just listed")));
         }
     }
 
-    /// From a snapshot.
+    /// Restores a record from a snapshot.
     pub(super) fn restore(&mut self, record: IkeRecord) -> Result<(), &'static str> {
         let spi = record.spi;
         for child in &record.children {
-            ensure(self.children.insert(child.spi_in, spi).is_none(), "an inbound SPI twice")?;
+            ensure(self.children.insert(child.spi_in, spi).is_none(), "a duplicate inbound SPI")?;
         }
         self.by_peer.insert((record.peer_id.clone(), spi));
         self.count_added(&record);
-        ensure(self.records.insert(spi, Arc::new(record)).is_none(), "an IKE SPI twice")
+        ensure(self.records.insert(spi, Arc::new(record)).is_none(), "a duplicate IKE SPI")
     }
 
     pub(super) fn check(&self, leases: &Leases) -> Result<(), &'static str> {
         let mut children = 0;
         let mut held = 0;
         for (&spi, record) in &self.records {
-            ensure(record.spi == spi && !spi.is_zero(), "a record under another SPI")?;
+            ensure(record.spi == spi && !spi.is_zero(), "a record stored under the wrong SPI")?;
             ensure(record.revision > Revision(0), "a record without a revision")?;
-            ensure(self.by_peer.contains(&(record.peer_id.clone(), spi)), "a record that its peer lacks")?;
+            ensure(
+                self.by_peer.contains(&(record.peer_id.clone(), spi)),
+                "a record missing from the peer index",
+            )?;
             for child in &record.children {
-                ensure(self.children.get(&child.spi_in) == Some(&spi), "a child that the index lacks")?;
-                ensure(child.spi_in.segment() == spi.segment(), "a child in another segment")?;
-                ensure(child.granted <= child.last_number(), "numbers granted past the last")?;
-                ensure(child.block.last <= child.granted, "a block past what was granted")?;
+                ensure(self.children.get(&child.spi_in) == Some(&spi), "a Child SA missing from the index")?;
+                ensure(child.spi_in.segment() == spi.segment(), "a Child SA in the wrong segment")?;
+                ensure(child.granted <= child.last_number(), "a grant beyond the last sequence number")?;
+                ensure(child.block.last <= child.granted, "a block beyond the granted range")?;
                 let sound = |claimed: Claimed| claimed.floor <= claimed.ceiling;
-                ensure(child.claimed.is_none_or(sound), "a claim that ends below its beginning")?;
+                ensure(child.claimed.is_none_or(sound), "a claim whose ceiling is below its floor")?;
             }
             for &address in &record.inner_addresses {
                 ensure(leases.holder(address) == Some(spi), "an inner address without a lease")?;
@@ -250,8 +256,8 @@ impl Sas {
             children += record.children.len();
             held += record.inner_addresses.len();
         }
-        ensure(self.by_peer.len() == self.records.len(), "a peer's entry without a record")?;
-        ensure(self.children.len() == children, "an index entry without a child")?;
+        ensure(self.by_peer.len() == self.records.len(), "a peer index entry without a record")?;
+        ensure(self.children.len() == children, "an index entry without a Child SA")?;
         let counted = self.count(self.counts.keys().copied());
         let actual = SaCount { ike: self.records.len() as u64, children: children as u64 };
         ensure(counted == actual, "SA counts that differ from the records")?;
@@ -259,7 +265,8 @@ impl Sas {
     }
 }
 
-/// New SPIs were free before, moved ones come from these very records: so each must only occur once.
+/// Checks that no Child SA SPI occurs twice in `writes`. That suffices: new SPIs were free, and moved ones come from
+/// these same records.
 fn check_child_spis(writes: &Writes) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
     let mut children = writes.values().flatten().flat_map(|record| &record.children);

@@ -1,4 +1,4 @@
-//! Who owns which segment, and since which epoch.
+//! The owner and epoch of each segment.
 //!
 //! ```text
 //!                 Assign              Incarnate of the owner, or a later process of it
@@ -7,13 +7,13 @@
 //!                     Assign └─┘ └──────────────────── Assign ──────────────────────┘
 //! ```
 //!
-//! A planned move is no state of its own: owner and target settle it between them, and one `Assign` ends it.
+//! A planned migration has no state of its own: source and target coordinate directly, and one `Assign` completes it.
 //!
-//! `Assign` raises the epoch by one, always: also when the same node takes the segment again. A guard holds only
-//! while its segment is served in exactly its epoch by exactly its incarnation (I6).
+//! `Assign` always increments the epoch, even if the owner stays the same. A guard holds only while its segment is
+//! served in exactly its epoch by exactly its incarnation (I6).
 //!
-//! Invariants: an epoch never falls; an owner is a member and, while the segment is served, its running process;
-//! a standby is a member and not the owner; a segment has an owner if and only if its epoch is not zero.
+//! Invariants: an epoch never decreases; an owner is a member and, while the segment is served, that member's running
+//! process; a standby is a member and not the owner; a segment has an owner if and only if its epoch is not zero.
 
 use std::collections::BTreeSet;
 
@@ -31,11 +31,11 @@ pub enum SegmentState {
     /// Never assigned.
     Unassigned = 1,
     Owned = 2,
-    /// The owner's process is gone; nobody serves it until the next assignment.
+    /// The owner's process is gone, and the segment is not served until the next assignment.
     Orphaned = 3,
 }
 
-/// Why a segment was given to its owner.
+/// The reason why a segment was assigned to its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Cause {
@@ -43,15 +43,15 @@ pub enum Cause {
     Created = 1,
     /// A new process of the same node.
     Restarted = 2,
-    /// The segment's actor failed and starts again.
+    /// The segment's actor failed and is restarted.
     ActorFailed = 3,
-    /// The owner fell silent.
+    /// The owner stopped responding.
     NodeSilent = 4,
-    /// An orderly move off a node that drains or leaves.
+    /// A planned migration from a node that is draining or leaving.
     Drained = 5,
     /// To spread segments evenly.
     Rebalanced = 6,
-    /// An administrator asked for it.
+    /// An administrator requested the move.
     Moved = 7,
 }
 
@@ -68,71 +68,73 @@ pub struct Grant {
     pub owner: Option<Owner>,
     pub standby: Option<NodeId>,
     pub epoch: Epoch,
-    /// Why and when (UTC) this epoch began.
+    /// The cause and time (UTC) of the start of this epoch.
     pub cause: Cause,
     pub since: Millis,
-    /// How long the owner before this one was silent when the leader decided to give the segment to another.
+    /// The time for which the previous owner had been unresponsive when the leader decided on the takeover.
     pub silent_ms: u64,
 }
 
-/// Gives segments to a node: all of them or, if one does not fit, none.
+/// A command that assigns segments to a node atomically: all or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assign {
-    /// Sorted, each once, with the epoch that the proposer saw.
+    /// Sorted and unique, each with the epoch that the proposer saw.
     pub segments: Vec<(Segment, Epoch)>,
     pub to: NodeId,
-    /// Of the process that shall act on it.
+    /// The process that will serve the segments.
     pub incarnation: Incarnation,
     pub standby: Option<NodeId>,
     pub cause: Cause,
     /// UTC.
     pub at: Millis,
-    /// From whom, where the owner has not given the segments up itself.
+    /// Set if the segments are taken from an owner that did not release them.
     pub takeover: Option<Takeover>,
 }
 
-/// What the leader knew of a silent owner when it decided to move its segments. When any of it has changed meanwhile
-/// the owner may be at work again, and the assignment counts for nothing.
+/// The preconditions on which the leader decided to take over from an unresponsive owner. If any has changed, the owner
+/// may be active again, and the assignment is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Takeover {
     /// The process that owned all of the segments.
     pub from: Owner,
-    /// Of its member: a `Pardon` has raised it where the owner came back in time.
-    pub standing: u64,
-    /// The voters that promised to acknowledge that process no more, with the process of each that promised: another
-    /// one has forgotten it. Sorted. None, where the owner is taken for dead without asking.
-    pub promisers: Vec<(NodeId, Incarnation)>,
-    /// Whose majority they are: with other voters the owner may have another lease. None without promisers.
+    /// The owner's fence generation. An `Unfence` increments it if the owner recovered in time.
+    pub fence_generation: u64,
+    /// The voters that granted the fence and so no longer acknowledge the owner, sorted. Each is listed with its
+    /// incarnation, because a restart loses the grant. Empty if the owner is presumed dead without fencing.
+    pub granters: Vec<(NodeId, Incarnation)>,
+    /// The membership in which the granters are a majority; under another one, the owner may hold a lease. `None`
+    /// without granters.
     pub voters: Option<VotersAt>,
-    /// How long the owner was silent by then, for people.
+    /// The time for which the owner had been unresponsive, for display.
     pub silent_ms: u64,
 }
 
 impl Assign {
-    /// Whether it leans on promises of a majority of other voters than those of its place in the log: with a majority of these
-    /// its owner may have a lease. Whoever applies the log asks first, and refuses it: `State` knows no voters.
-    pub fn is_by_other_voters(&self, voters: Option<VotersAt>) -> bool {
-        let promised = self.takeover.as_ref().and_then(|takeover| takeover.voters);
-        promised.is_some() && promised != voters
+    /// Returns whether the fence grants were counted under a membership other than `voters`, the one in effect at this
+    /// log position. The owner may then still hold a lease. `State` does not track voters, so the caller of `apply`
+    /// must check this and refuse the command.
+    pub fn has_stale_voters(&self, voters: Option<VotersAt>) -> bool {
+        let counted = self.takeover.as_ref().and_then(|takeover| takeover.voters);
+        counted.is_some() && counted != voters
     }
 }
 
-/// Names who takes segments over when their owner fails. Owner and epoch stay.
+/// A command that sets the node that takes over segments if their owner fails. Owner and epoch are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetStandby {
-    /// Sorted, each once, with the epoch that the proposer saw.
+    /// Sorted and unique, each with the epoch that the proposer saw.
     pub segments: Vec<(Segment, Epoch)>,
     pub standby: Option<NodeId>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Segments {
-    /// Those that were ever assigned.
+    /// The segments that were ever assigned.
     table: OrdMap<Segment, Grant>,
 }
 
 impl SegmentState {
-    /// Which state may follow which; see the drawing above.
+    /// Returns whether the transition is allowed; see the diagram in the module documentation.
     pub fn may_become(self, next: SegmentState) -> bool {
         use SegmentState::{Orphaned, Owned, Unassigned};
         match (self, next) {
@@ -142,7 +144,7 @@ impl SegmentState {
         }
     }
 
-    /// True when the owner may act on the segment.
+    /// Returns whether the owner may act on the segment.
     pub fn is_served(self) -> bool {
         self == SegmentState::Owned
     }
@@ -165,22 +167,22 @@ impl Segments {
         self.table.get(&segment).copied().unwrap_or(Grant::NONE)
     }
 
-    /// All 256, in order.
+    /// Returns all 256 segments in order.
     pub fn iter(&self) -> impl Iterator<Item = (Segment, Grant)> {
         Segment::all().map(|segment| (segment, self.get(segment)))
     }
 
-    /// Those that were ever assigned, in order.
+    /// Returns the segments that were ever assigned, in order.
     pub(super) fn assigned(&self) -> impl Iterator<Item = (Segment, Grant)> {
         self.table.iter().map(|(&segment, &grant)| (segment, grant))
     }
 
-    /// What `node` owns, in whatever state.
+    /// Returns the segments that `node` owns, in any state.
     pub fn owned_by(&self, node: NodeId) -> impl Iterator<Item = (Segment, Grant)> {
         self.assigned().filter(move |(_, grant)| grant.owner.is_some_and(|owner| owner.node == node))
     }
 
-    /// True when the guard's process may act on its segment now.
+    /// Returns whether the guard's process may currently act on its segment.
     pub fn holds(&self, guard: &Guard) -> bool {
         let grant = self.get(guard.segment);
         grant.state.is_served()
@@ -188,13 +190,16 @@ impl Segments {
             && grant.owner.is_some_and(|owner| owner.incarnation == guard.incarnation)
     }
 
-    /// The first check of everything that carries a guard.
+    /// Checks the guard of a command. Runs before any other check.
     pub(super) fn check_guard(&self, guard: &Guard, members: &Members) -> Result<(), Refusal> {
-        if !self.holds(guard) && !Mutant::OldEpoch.lives() {
+        if !self.holds(guard) && !Mutant::OldEpoch.is_injected() {
             return Err(record::Refusal::Deposed.into());
         }
         let owner = self.get(guard.segment).owner.expect("a served segment has an owner");
-        assert!(members.runs(owner.node, owner.incarnation), "a served segment is with a running process");
+        assert!(
+            members.is_running(owner.node, owner.incarnation),
+            "the owner of a served segment is running"
+        );
         Ok(())
     }
 
@@ -205,7 +210,7 @@ impl Segments {
         members: &Members,
     ) -> Result<Vec<(Segment, Epoch)>, Refusal> {
         let member = members.get(assign.to).ok_or(Refusal::UnknownNode)?;
-        if !members.runs(member.id, assign.incarnation) {
+        if !members.is_running(member.id, assign.incarnation) {
             return Err(Refusal::NotRunning);
         }
         check_standby(assign.standby, assign.to, members)?;
@@ -237,7 +242,7 @@ impl Segments {
             .collect()
     }
 
-    /// The processes from which an assignment takes segments that they serve.
+    /// Returns the nodes that lose segments that they currently serve through `assign`.
     pub(super) fn deposed_by(&self, assign: &Assign) -> BTreeSet<NodeId> {
         let to = Owner { node: assign.to, incarnation: assign.incarnation };
         let grants = assign.segments.iter().map(|&(segment, _)| self.get(segment));
@@ -255,25 +260,27 @@ impl Segments {
         segments: &[(Segment, Epoch)],
         members: &Members,
     ) -> Result<(), Refusal> {
-        let Takeover { from, standing, promisers, .. } = takeover;
+        let Takeover { from, fence_generation, granters, .. } = takeover;
         let member = members.get(from.node).ok_or(Refusal::UnknownNode)?;
-        if !members.runs(from.node, from.incarnation) {
+        if !members.is_running(from.node, from.incarnation) {
             return Err(Refusal::NotRunning);
         }
-        if member.standing != *standing {
-            return Err(Refusal::StandingChanged { current: member.standing });
+        if member.fence_generation != *fence_generation {
+            return Err(Refusal::FenceGenerationChanged { current: member.fence_generation });
         }
-        if !promisers.is_sorted_by(|(a, _), (b, _)| a < b) {
-            return Err(Refusal::BadPromisers);
+        if !granters.is_sorted_by(|(a, _), (b, _)| a < b) {
+            return Err(Refusal::BadGranters);
         }
-        // A promise of the owner itself is worth nothing: it is the others who must not acknowledge it.
-        let stale = promisers.iter().find(|(node, run)| *node == from.node || !members.runs(*node, *run));
+        // The owner's own grant does not count: fencing relies on the other voters withholding acknowledgements.
+        let stale = granters
+            .iter()
+            .find(|(node, incarnation)| *node == from.node || !members.is_running(*node, *incarnation));
         if let Some(&(node, _)) = stale {
-            return Err(Refusal::PromiseForgotten { node });
+            return Err(Refusal::FenceGrantLost { node });
         }
-        let of_another = segments.iter().find(|(segment, _)| self.get(*segment).owner != Some(*from));
-        match of_another {
-            Some(&(segment, _)) => Err(Refusal::NotInThisState { segment }),
+        let foreign = segments.iter().find(|(segment, _)| self.get(*segment).owner != Some(*from));
+        match foreign {
+            Some(&(segment, _)) => Err(Refusal::WrongSegmentState { segment }),
             None => Ok(()),
         }
     }
@@ -282,14 +289,14 @@ impl Segments {
         self.check_expected(&set.segments)?;
         for &(segment, _) in &set.segments {
             let grant = self.get(segment);
-            let owner = grant.owner.ok_or(Refusal::NotInThisState { segment })?;
+            let owner = grant.owner.ok_or(Refusal::WrongSegmentState { segment })?;
             check_standby(set.standby, owner.node, members)?;
             self.table.insert(segment, Grant { standby: set.standby, ..grant });
         }
         Ok(())
     }
 
-    /// A new process of `node` runs: what an earlier one served is without a server. Returns which.
+    /// Orphans the segments that an earlier process of `node` served, and returns them.
     pub(super) fn orphan(&mut self, node: NodeId, running: Incarnation) -> Result<Vec<Segment>, Refusal> {
         let owner = Owner { node, incarnation: running };
         if self.assigned().any(|(_, grant)| grant.owner == Some(owner)) {
@@ -303,17 +310,17 @@ impl Segments {
         Ok(left.into_iter().map(|(segment, _)| segment).collect())
     }
 
-    /// A member leaves: it must own nothing, and is standby for nothing any more. Returns which it stood by for.
-    pub(super) fn forget(&mut self, node: NodeId) -> Result<Vec<Segment>, Refusal> {
+    /// Clears a leaving member as standby and returns the affected segments. Fails if it still owns a segment.
+    pub(super) fn remove_node(&mut self, node: NodeId) -> Result<Vec<Segment>, Refusal> {
         if self.owned_by(node).next().is_some() {
             return Err(Refusal::OwnsSegments);
         }
-        let stood_by: Vec<(Segment, Grant)> =
+        let as_standby: Vec<(Segment, Grant)> =
             self.assigned().filter(|(_, grant)| grant.standby == Some(node)).collect();
-        for &(segment, grant) in &stood_by {
+        for &(segment, grant) in &as_standby {
             self.table.insert(segment, Grant { standby: None, ..grant });
         }
-        Ok(stood_by.into_iter().map(|(segment, _)| segment).collect())
+        Ok(as_standby.into_iter().map(|(segment, _)| segment).collect())
     }
 
     fn check_expected(&self, segments: &[(Segment, Epoch)]) -> Result<(), Refusal> {
@@ -329,17 +336,17 @@ impl Segments {
     fn set(&mut self, segment: Segment, grant: Grant) -> Result<(), Refusal> {
         let before = self.get(segment);
         if !before.state.may_become(grant.state) {
-            return Err(Refusal::NotInThisState { segment });
+            return Err(Refusal::WrongSegmentState { segment });
         }
-        assert!(grant.epoch >= before.epoch, "an epoch never falls");
-        assert!(grant.epoch > before.epoch || grant.owner == before.owner, "one owner an epoch");
+        assert!(grant.epoch >= before.epoch, "an epoch never decreases");
+        assert!(grant.epoch > before.epoch || grant.owner == before.owner, "each epoch has one owner");
         self.table.insert(segment, grant);
         Ok(())
     }
 
-    /// From a snapshot.
+    /// Restores a grant from a snapshot.
     pub(super) fn restore(&mut self, segment: Segment, grant: Grant) -> Result<(), &'static str> {
-        ensure(self.table.insert(segment, grant).is_none(), "a segment twice")
+        ensure(self.table.insert(segment, grant).is_none(), "a duplicate segment")
     }
 
     pub(super) fn check(&self, members: &Members) -> Result<(), &'static str> {
@@ -347,11 +354,14 @@ impl Segments {
             let owner = grant.owner.ok_or("an assigned segment without an owner")?;
             ensure(grant.state != SegmentState::Unassigned, "an assigned segment in state unassigned")?;
             ensure(grant.epoch > Epoch(0) && grant.epoch <= Epoch::MAX, "an epoch out of range")?;
-            ensure(members.get(owner.node).is_some(), "a segment owned by a stranger")?;
-            let running = members.runs(owner.node, owner.incarnation);
-            ensure(running == grant.state.is_served(), "a segment is served if its owner's process runs")?;
+            ensure(members.get(owner.node).is_some(), "a segment owned by a non-member")?;
+            let running = members.is_running(owner.node, owner.incarnation);
+            ensure(
+                running == grant.state.is_served(),
+                "a segment state that contradicts its owner's incarnation",
+            )?;
             if let Some(standby) = grant.standby {
-                ensure(members.get(standby).is_some(), "a stranger as standby")?;
+                ensure(members.get(standby).is_some(), "a standby that is not a member")?;
                 ensure(standby != owner.node, "an owner as its own standby")?;
             }
         }
@@ -372,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transitions() {
+    fn state_transitions_match_diagram() {
         use SegmentState::{Orphaned, Owned, Unassigned};
         let all = [Unassigned, Owned, Orphaned];
         let allowed = [(Unassigned, vec![Owned]), (Owned, vec![Owned, Orphaned]), (Orphaned, vec![Owned])];

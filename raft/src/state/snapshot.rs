@@ -1,14 +1,14 @@
-//! The whole state as a stream of records, and the digest over them.
+//! Serializes the state as a stream of records, and computes the digest over them.
 //!
 //! ```text
-//!   header  cluster  member*  segment*  ike*  lease*  configuration*  cookies  farewell*  token*  end
-//!           '----------------- the digest is over these -----------------------------------'
+//!   header  cluster  member*  segment*  ike*  lease*  configuration*  cookies  tombstone*  token*  end
+//!           '----------------- the digest is over these ------------------------------------'
 //! ```
 //!
-//! Each record is an octet of format version and a protobuf (tags are never used again), tables in the order above
-//! and sorted within, so equal states have equal octets. `header` has the applied index, `end` the number of records
-//! and the digest. A reader computes the digest anew from what it understood: anything cut off, damaged, skipped or
-//! unknown shows. Sealing and files are the store's matter; records are handed over one by one.
+//! Each record is a format version byte followed by a protobuf (tags are never reused). Tables appear in the order
+//! above and are sorted, so equal states encode identically. `header` holds the applied index; `end` holds the record
+//! count and the digest. The reader recomputes the digest from the decoded state, which detects truncated, corrupt,
+//! skipped and unknown data. The store seals the records and writes the files.
 
 use std::io::{self, Read, Write};
 
@@ -21,47 +21,47 @@ use ipsec::types::{ChildSpi, Epoch, Incarnation, Millis, Segment, Spi};
 use prost::Message;
 
 use super::State;
-use super::codec::{self, DecodeError, FORMAT, Result, need, strip_format};
+use super::codec::{self, DecodeError, FORMAT, Result, required, strip_format};
 use super::config::Configuration;
 use super::cookies::Cookies;
 use super::limits::SNAPSHOT_RECORD_LEN_MAX;
 use super::members::{Member, NodeId};
-use super::pools::{Lease, Tenure};
+use super::pools::{Lease, LeaseStatus};
 use super::segments::{Grant, Owner};
 use super::tokens::{Token, TokenId};
-use super::version::{Cluster, not_spoken, speaks};
+use super::version::{Cluster, supported_version, unsupported_version_message};
 
-/// Why octets are no snapshot of ours.
+/// The reason why a snapshot cannot be decoded.
 #[derive(Debug)]
 pub enum SnapshotError {
     Io(io::Error),
     Decode(DecodeError),
-    /// It ends before its end, or goes on behind it, or is in another order.
+    /// The records are truncated, out of order, or continue after the end record.
     Incomplete,
-    /// An invariant that this state breaks.
-    Unsound(&'static str),
-    /// It is not the state that was written.
-    DigestDiffers,
-    /// Of a cluster version that this binary does not speak.
+    /// The state violates the named invariant.
+    Invalid(&'static str),
+    /// The decoded state differs from the one that was written.
+    DigestMismatch,
+    /// This binary does not support the snapshot's cluster version.
     Version(u32),
 }
 
 impl State {
-    /// Nodes with the same applied index have the same digest (I10). It leaves out the applied index, so that what
-    /// changes nothing does not change it. Reads the whole state: a matter of milliseconds per thousand SAs.
+    /// Returns a digest that is equal on all nodes with the same applied index (I10). It excludes the applied index, so
+    /// no-op commands do not change it. Reads the whole state, which takes milliseconds per thousand SAs.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = Digest::default();
         self.body().for_each(|(record, _)| digest.add(&record));
         digest.finish()
     }
 
-    /// The records of a snapshot, in order. They hold keys in clear: whoever stores or sends them seals them.
+    /// Returns the snapshot records in order. They contain cleartext keys, so the caller must encrypt them.
     pub fn snapshot(&self) -> impl Iterator<Item = Vec<u8>> {
         let mut digest = Digest::default();
         let mut body = self.body();
         let mut records: u64 = 0;
         let mut ended = false;
-        let mut header = octets(pb::Kind::Header(pb::Header { applied: self.applied }));
+        let mut header = encode_record(pb::Kind::Header(pb::Header { applied: self.applied }));
         let processes = self.stale.processes.iter().map(|process| process.0).collect();
         annotate(&mut header, pb::Stale { era: self.stale.era, processes, ..pb::Stale::default() });
         std::iter::once(header).chain(std::iter::from_fn(move || {
@@ -72,11 +72,11 @@ impl State {
                 return Some(record);
             }
             let end = pb::End { records, digest: std::mem::take(&mut digest).finish().to_vec() };
-            (!std::mem::replace(&mut ended, true)).then(|| octets(pb::Kind::End(end)))
+            (!std::mem::replace(&mut ended, true)).then(|| encode_record(pb::Kind::End(end)))
         }))
     }
 
-    /// Writes the records, each behind its length (four octets, big-endian).
+    /// Writes the records, each prefixed with its length (four bytes, big-endian).
     pub fn encode_snapshot(&self, out: &mut dyn Write) -> io::Result<()> {
         for record in self.snapshot() {
             let len = u32::try_from(record.len()).map_err(|_| io::ErrorKind::InvalidData)?;
@@ -94,7 +94,7 @@ impl State {
             input.read_exact(&mut len)?;
             let len = u32::from_be_bytes(len) as usize;
             if len > SNAPSHOT_RECORD_LEN_MAX {
-                return Err(SnapshotError::Decode(DecodeError::Malformed("a record longer than any")));
+                return Err(SnapshotError::Decode(DecodeError::Malformed("an oversized record")));
             }
             let mut record = vec![0; len];
             input.read_exact(&mut record)?;
@@ -112,35 +112,35 @@ impl State {
         }
     }
 
-    /// The records that the digest covers, each with the IKE SA that it encodes, if any.
+    /// Returns the records that the digest covers, each with the IKE SA that it encodes, if any.
     fn body(&self) -> impl Iterator<Item = (Vec<u8>, Option<&IkeRecord>)> {
         let cluster = self.cluster.iter().map(|it| pb::Kind::Cluster(it.into()));
         let members = self.members.iter().map(|it| pb::Kind::Member(it.into()));
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
-        let sas = self.sas.iter().map(|it| (octets(pb::Kind::Ike(it.encode())), Some(&**it)));
+        let sas = self.sas.iter().map(|it| (encode_record(pb::Kind::Ike(it.encode())), Some(&**it)));
         let leases = self.leases.iter().map(|it| pb::Kind::Lease(it.into()));
         let history = self.configurations.history().map(|it| pb::Kind::Configuration((&**it).into()));
         let cookies = std::iter::once_with(|| pb::Kind::Cookies((&self.cookies).into()));
-        let farewells = self.farewells.iter().filter(|_| !Mutant::LostDelete.lives());
-        let farewells = farewells.map(|it| pb::Kind::Farewell(it.into()));
+        let tombstones = self.tombstones.iter().filter(|_| !Mutant::LostDelete.is_injected());
+        let tombstones = tombstones.map(|it| pb::Kind::Farewell(it.into()));
         let tokens = self.tokens.iter().map(|it| pb::Kind::Token(it.into()));
-        let plain = |kind| (octets(kind), None);
-        let rest = leases.chain(history).chain(cookies).chain(farewells).chain(tokens);
+        let plain = |kind| (encode_record(kind), None);
+        let rest = leases.chain(history).chain(cookies).chain(tombstones).chain(tokens);
         cluster.chain(members).chain(segments).map(plain).chain(sas).chain(rest.map(plain))
     }
 }
 
-/// Takes the records of a snapshot one by one.
+/// An incremental decoder for snapshot records.
 #[derive(Debug, Default)]
 pub struct SnapshotDecoder {
     state: State,
     records: u64,
-    place: Place,
+    position: Position,
     digest: [u8; 32],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Place {
+enum Position {
     #[default]
     Start,
     Body,
@@ -149,7 +149,7 @@ enum Place {
 
 impl SnapshotDecoder {
     pub fn is_complete(&self) -> bool {
-        self.place == Place::End
+        self.position == Position::End
     }
 
     pub fn push(&mut self, record: &[u8]) -> std::result::Result<(), SnapshotError> {
@@ -162,45 +162,45 @@ impl SnapshotDecoder {
             stale.ike.extend(ike.map(Spi));
             stale.children.extend(children.into_iter().map(ChildSpi));
         }
-        match (self.place, message.kind.ok_or(DecodeError::Unknown)?) {
-            (Place::Start, pb::Kind::Header(header)) => {
+        match (self.position, message.kind.ok_or(DecodeError::Unknown)?) {
+            (Position::Start, pb::Kind::Header(header)) => {
                 self.state.applied = header.applied;
-                self.place = Place::Body;
+                self.position = Position::Body;
             }
-            (Place::Body, pb::Kind::End(end)) => {
+            (Position::Body, pb::Kind::End(end)) => {
                 if end.records != self.records {
                     return Err(SnapshotError::Incomplete);
                 }
                 self.digest = end.digest.try_into().map_err(|_| DecodeError::Malformed("a digest"))?;
-                self.place = Place::End;
+                self.position = Position::End;
             }
-            (Place::Body, kind) => {
+            (Position::Body, kind) => {
                 self.records += 1;
                 self.restore(kind)?;
             }
-            (Place::Start | Place::End, _) => return Err(SnapshotError::Incomplete),
+            (Position::Start | Position::End, _) => return Err(SnapshotError::Incomplete),
         }
         Ok(())
     }
 
     pub fn finish(self) -> std::result::Result<State, SnapshotError> {
-        if self.place != Place::End {
+        if self.position != Position::End {
             return Err(SnapshotError::Incomplete);
         }
-        self.state.check().map_err(SnapshotError::Unsound)?;
+        self.state.check().map_err(SnapshotError::Invalid)?;
         if self.state.digest() != self.digest {
-            return Err(SnapshotError::DigestDiffers);
+            return Err(SnapshotError::DigestMismatch);
         }
         Ok(self.state)
     }
 
     fn restore(&mut self, kind: pb::Kind) -> std::result::Result<(), SnapshotError> {
         let state = &mut self.state;
-        let sound = match kind {
+        let restored = match kind {
             pb::Kind::Header(_) | pb::Kind::End(_) => return Err(SnapshotError::Incomplete),
             pb::Kind::Cluster(it) => {
-                // Told before anything comes that is not known here.
-                if it.version > speaks() {
+                // Report the version before a later record fails with a less helpful error.
+                if it.version > supported_version() {
                     return Err(SnapshotError::Version(it.version));
                 }
                 match state.cluster.replace(it.try_into()?) {
@@ -221,9 +221,9 @@ impl SnapshotDecoder {
                 state.cookies = it.into();
                 Ok(())
             }
-            pb::Kind::Farewell(it) => state.farewells.restore(it.index, it.into()),
+            pb::Kind::Farewell(it) => state.tombstones.restore(it.index, it.into()),
         };
-        sound.map_err(SnapshotError::Unsound)
+        restored.map_err(SnapshotError::Invalid)
     }
 }
 
@@ -241,7 +241,7 @@ impl Digest {
     }
 }
 
-fn octets(kind: pb::Kind) -> Vec<u8> {
+fn encode_record(kind: pb::Kind) -> Vec<u8> {
     let message = pb::Record { kind: Some(kind), stale: None };
     let mut octets = Vec::with_capacity(1 + message.encoded_len());
     octets.push(FORMAT);
@@ -266,7 +266,7 @@ impl From<&Cluster> for pb::Cluster {
             id: it.id.0.to_vec(),
             created_at,
             version: it.version,
-            authority: Some((&it.authority).into()),
+            authority: Some((&it.ca).into()),
         }
     }
 }
@@ -275,8 +275,8 @@ impl TryFrom<pb::Cluster> for Cluster {
     type Error = DecodeError;
     fn try_from(it: pb::Cluster) -> Result<Self> {
         let id = codec::cluster_id(&it.id)?;
-        let authority = need(it.authority, "an authority")?.into();
-        Ok(Cluster { name: it.name, id, created_at: Millis(it.created_at), version: it.version, authority })
+        let ca = required(it.authority, "a CA")?.into();
+        Ok(Cluster { name: it.name, id, created_at: Millis(it.created_at), version: it.version, ca })
     }
 }
 
@@ -287,13 +287,13 @@ impl From<&Member> for pb::Member {
             name: it.name.clone(),
             address: it.address.clone(),
             software: it.software.clone(),
-            speaks: it.speaks,
+            speaks: it.max_version,
             incarnation: it.incarnation.0,
             joined_at: it.joined_at.0,
             started_at: it.started_at.0,
             draining: it.draining as u32,
-            standing: it.standing,
-            taken_at: it.taken_at,
+            standing: it.fence_generation,
+            taken_at: it.deposed_at,
             key: it.key.0.to_vec(),
             suffrage: it.suffrage as u32,
             replaces: it.replaces.map(|node| node.0),
@@ -310,13 +310,13 @@ impl TryFrom<pb::Member> for Member {
             name: it.name,
             address: it.address,
             software: it.software,
-            speaks: it.speaks,
+            max_version: it.speaks,
             incarnation: Incarnation(it.incarnation),
             joined_at: Millis(it.joined_at),
             started_at: Millis(it.started_at),
             draining: codec::draining(it.draining)?,
-            standing: it.standing,
-            taken_at: it.taken_at,
+            fence_generation: it.standing,
+            deposed_at: it.taken_at,
             key: codec::key_hash(&it.key)?,
             suffrage: codec::suffrage(it.suffrage)?,
             replaces: it.replaces.map(NodeId),
@@ -391,9 +391,9 @@ impl From<&Lease> for pb::Lease {
             std::net::IpAddr::V4(ip) => ip.octets().to_vec(),
             std::net::IpAddr::V6(ip) => ip.octets().to_vec(),
         };
-        let (held_by, released) = match it.tenure {
-            Tenure::Held(spi) => (spi.0, 0),
-            Tenure::Released(index) => (0, index),
+        let (held_by, released) = match it.status {
+            LeaseStatus::Held(spi) => (spi.0, 0),
+            LeaseStatus::Released(index) => (0, index),
         };
         pb::Lease { address, peer_kind: it.peer.kind as u32, peer: it.peer.data.clone(), held_by, released }
     }
@@ -410,10 +410,13 @@ impl TryFrom<pb::Lease> for Lease {
             _ => return Err(DecodeError::Malformed("an address")),
         };
         let kind = KINDS.into_iter().find(|&kind| kind as u32 == it.peer_kind);
-        let kind = need(kind, "an unknown kind of identity")?;
-        let tenure =
-            if it.held_by == 0 { Tenure::Released(it.released) } else { Tenure::Held(Spi(it.held_by)) };
-        Ok(Lease { address, peer: Identity { kind, data: it.peer }, tenure })
+        let kind = required(kind, "an unknown identity type")?;
+        let status = if it.held_by == 0 {
+            LeaseStatus::Released(it.released)
+        } else {
+            LeaseStatus::Held(Spi(it.held_by))
+        };
+        Ok(Lease { address, peer: Identity { kind, data: it.peer }, status })
     }
 }
 
@@ -483,10 +486,10 @@ impl std::fmt::Display for SnapshotError {
         match self {
             SnapshotError::Io(error) => error.fmt(f),
             SnapshotError::Decode(error) => error.fmt(f),
-            SnapshotError::Incomplete => f.write_str("the snapshot is cut off or out of order"),
-            SnapshotError::Unsound(what) => write!(f, "the snapshot has {what}"),
-            SnapshotError::DigestDiffers => f.write_str("the snapshot is not what was written"),
-            SnapshotError::Version(version) => f.write_str(&not_spoken(*version)),
+            SnapshotError::Incomplete => f.write_str("the snapshot is truncated or out of order"),
+            SnapshotError::Invalid(what) => write!(f, "the snapshot has {what}"),
+            SnapshotError::DigestMismatch => f.write_str("the snapshot does not match its digest"),
+            SnapshotError::Version(version) => f.write_str(&unsupported_version_message(*version)),
         }
     }
 }

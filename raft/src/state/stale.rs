@@ -1,7 +1,7 @@
 //! The SAs and processes that predate the last discontinuity (`docs/restore.md`).
 //!
-//! Their counters and replay windows may have advanced in a history that the log has lost. This table is derived from the
-//! terms of the log entries, not from a command, and is not part of the digest: nodes of cluster version 1 that do not know it
+//! Their counters and replay windows may have advanced in a history that the log has lost. This table is derived from
+//! the terms of the log entries, not from a command, and is excluded from the digest, so version 1 nodes without it
 //! compute the same state.
 
 use imbl::OrdSet;
@@ -20,27 +20,27 @@ pub struct Stale {
 }
 
 impl Stale {
-    /// The era of the last applied entry. Zero before the first discontinuity.
+    /// Returns the era of the last applied entry; zero before the first discontinuity.
     pub fn era(&self) -> u64 {
         self.era
     }
 
-    /// Whether that process started before the last discontinuity.
+    /// Returns whether the process started before the last discontinuity.
     pub fn has_process(&self, incarnation: Incarnation) -> bool {
         self.processes.contains(&incarnation)
     }
 
-    /// Whether the keys of that IKE SA predate the last discontinuity.
+    /// Returns whether the keys of the IKE SA predate the last discontinuity.
     pub fn has_ike(&self, spi: Spi) -> bool {
         self.ike.contains(&spi)
     }
 
-    /// The same for the child SA with that inbound SPI, also after a new IKE SA has inherited it.
+    /// Like `has_ike`, for the Child SA with this inbound SPI, even after a new IKE SA has inherited it.
     pub fn has_child(&self, spi_in: ChildSpi) -> bool {
         self.children.contains(&spi_in)
     }
 
-    /// Stale IKE SAs plus stale child SAs.
+    /// Returns the total number of stale IKE SAs and Child SAs.
     pub fn len(&self) -> usize {
         self.ike.len() + self.children.len()
     }
@@ -54,9 +54,9 @@ impl Stale {
         self.children.extend(record.children.iter().map(|child| child.spi_in));
     }
 
-    /// Follows a change that wrote the records `written`: forgets what it removed, and adds what a stale process wrote, since
-    /// its keys may come from a half-open SA that the lost history completed too.
-    pub(super) fn follow(&mut self, change: &Change, written: &[Spi], before: &Sas, after: &Sas) {
+    /// Updates the table after `change` wrote the records `written`. Removes deleted SAs, and adds those that a stale
+    /// process wrote, because their keys may come from a half-open SA that the lost history also completed.
+    pub(super) fn update(&mut self, change: &Change, written: &[Spi], before: &Sas, after: &Sas) {
         for &spi in written {
             for child in before.get(spi).iter().flat_map(|record| &record.children) {
                 if after.find_child(child.spi_in).is_none() {
@@ -66,7 +66,7 @@ impl Stale {
             match after.get(spi) {
                 None => drop(self.ike.remove(&spi)),
                 Some(record) if self.has_process(change.guard.incarnation) => {
-                    // Not the SAs of other segments that the change supersedes: their owners keep their counters.
+                    // Skip superseded SAs of other segments: their owners still have valid counters.
                     if spi.segment() == change.guard.segment {
                         self.add(record);
                     }
@@ -82,7 +82,8 @@ impl State {
         &self.stale
     }
 
-    /// To be called before each entry with the era of its term. A change of era is a discontinuity; returns true then.
+    /// Sets the era; must be called before each entry with the era of its term. Returns true if the era changed, which
+    /// marks a discontinuity.
     pub fn enter_era(&mut self, era: u64) -> bool {
         if era == self.stale.era {
             return false;

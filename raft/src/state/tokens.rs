@@ -1,10 +1,11 @@
-//! Join tokens: who may become a member, how often, and until when.
+//! Join tokens, each with a role, a number of uses and an expiry time.
 //!
-//! The state keeps the hash of a token's secret, so that reading it lets nobody in. A use is taken where the member
-//! is added, in one command: uses are exact whatever node was asked. Expiry is judged by the time that the proposer
-//! wrote down, since apply has no clock. A used-up token stays until it expires, so that a late use is told why.
+//! The state stores only the hash of a token's secret, so reading it does not allow a join. The command that adds the
+//! member also consumes the use, so the count is exact whichever node handles the join. Expiry is checked against the
+//! proposer's timestamp, because `apply` has no clock. A used-up token is kept until it expires, so that a late join
+//! gets a precise error.
 //!
-//! Invariants: ids are unique and their number is bounded; a token has the time of its end after that of its making.
+//! Invariants: ids are unique; the number of tokens is bounded; a token expires after its creation time.
 
 use std::fmt;
 
@@ -15,11 +16,11 @@ use super::limits::TOKENS_MAX;
 use super::members::{Suffrage, ensure};
 use super::outcome::Refusal;
 
-/// Chosen at random by who made the token; not a secret.
+/// A token's id, chosen at random by its creator. Not secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct TokenId(pub u64);
 
-/// SHA-256 of a token's secret: proves in the log that the secret was shown, and is of no use to get in.
+/// SHA-256 of a token's secret. It records in the log that the secret was presented, but cannot itself be used to join.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct TokenProof(pub [u8; 32]);
 
@@ -27,12 +28,12 @@ pub struct TokenProof(pub [u8; 32]);
 pub struct Token {
     pub id: TokenId,
     pub proof: TokenProof,
-    /// What those who join with it become.
+    /// The role of nodes that join with this token.
     pub role: Suffrage,
     pub uses_left: u32,
     /// UTC.
     pub created_at: Millis,
-    /// UTC: not valid from then on.
+    /// The time (UTC) from which the token is invalid.
     pub expires_at: Millis,
 }
 
@@ -65,14 +66,14 @@ impl Tokens {
         self.table.get(&id)
     }
 
-    /// In the order of their ids.
+    /// Returns the tokens in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Token> {
         self.table.values()
     }
 
-    /// What a use of it at that time would be told. Changes nothing.
+    /// Checks whether the token could be used at `at`, without consuming it.
     pub fn check_use(&self, it: &TokenUse, at: Millis) -> Result<&Token, Refusal> {
-        // The proof first: who does not know the secret learns nothing of the token.
+        // Check the hash first, so that a caller without the secret learns nothing about the token.
         let token = self.get(it.id).filter(|token| token.proof == it.proof).ok_or(Refusal::TokenUnknown)?;
         if token.expires_at <= at {
             return Err(Refusal::TokenExpired);
@@ -103,33 +104,33 @@ impl Tokens {
         Ok(())
     }
 
-    /// Takes one use; what its user becomes.
-    pub(super) fn take(&mut self, it: &TokenUse, at: Millis) -> Result<Suffrage, Refusal> {
+    /// Consumes one use and returns the token's role.
+    pub(super) fn consume(&mut self, it: &TokenUse, at: Millis) -> Result<Suffrage, Refusal> {
         let role = self.check_use(it, at)?.role;
-        let token = self.table.get_mut(&it.id).expect("it was just found");
+        let token = self.table.get_mut(&it.id).expect("the token was just found");
         token.uses_left -= 1;
         self.sweep(at);
         Ok(role)
     }
 
-    /// Forgets those that are not valid any more; true when there were some.
+    /// Removes expired tokens and returns whether there were any.
     pub(super) fn sweep(&mut self, at: Millis) -> bool {
-        let over = self.iter().filter(|token| token.expires_at <= at);
-        let over: Vec<TokenId> = over.map(|token| token.id).collect();
-        for id in &over {
+        let expired = self.iter().filter(|token| token.expires_at <= at);
+        let expired: Vec<TokenId> = expired.map(|token| token.id).collect();
+        for id in &expired {
             self.table.remove(id);
         }
-        !over.is_empty()
+        !expired.is_empty()
     }
 
-    /// From a snapshot.
+    /// Restores a token from a snapshot.
     pub(super) fn restore(&mut self, token: Token) -> Result<(), &'static str> {
-        ensure(self.table.insert(token.id, token).is_none(), "a token twice")
+        ensure(self.table.insert(token.id, token).is_none(), "a duplicate token")
     }
 
     pub(super) fn check(&self) -> Result<(), &'static str> {
         ensure(self.table.len() <= TOKENS_MAX, "too many tokens")?;
-        ensure(self.iter().all(|token| token.created_at < token.expires_at), "a token that never was valid")
+        ensure(self.iter().all(|token| token.created_at < token.expires_at), "a token that was never valid")
     }
 }
 

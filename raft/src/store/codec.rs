@@ -1,7 +1,7 @@
-//! The protobuf messages of everything on disk that is Raft's: log ids, votes, members, payloads.
+//! Protobuf messages for Raft's on-disk data: log ids, votes, members and payloads.
 //!
-//! Ours, not openraft's. Rules: a tag is never used again or given another type, a new field is optional and its
-//! default means the old behaviour, maps are written in order. The format version stands outside, in the frame of
+//! These messages are independent of openraft. A tag is never reused or given another type; a new field is optional,
+//! and its default means the old behaviour; maps are written in sorted order. The format version is in the frame of
 //! each record or file.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use prost::Message;
 
 use super::{LogId, Members, Payload, Peer, Vote};
 
-/// Octets that are no message of ours.
+/// The reason why bytes are not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("not a message: {0}")]
+    #[error("invalid message: {0}")]
     Protobuf(#[from] prost::DecodeError),
 }
 
@@ -63,7 +63,7 @@ pub struct MemberMessage {
     pub address: String,
 }
 
-/// One of: nothing (a blank entry), a command, members.
+/// A command, a membership, or neither for a blank entry.
 #[derive(Clone, PartialEq, Message)]
 pub struct PayloadMessage {
     #[prost(bytes = "vec", optional, tag = "1")]
@@ -131,7 +131,7 @@ impl From<MembersMessage> for Members {
 }
 
 impl Payload {
-    /// The octets hold what the command holds: keys.
+    /// Encodes the payload as a `Secret`, because commands contain keys.
     pub fn encode(&self) -> Secret {
         let message = PayloadMessage::from(self);
         let encoded = Secret::from(message.encode_to_vec());
@@ -139,25 +139,25 @@ impl Payload {
         encoded
     }
 
-    pub fn decode(octets: &[u8]) -> Result<Payload, DecodeError> {
-        Ok(PayloadMessage::decode(octets)?.into())
+    pub fn decode(bytes: &[u8]) -> Result<Payload, DecodeError> {
+        Ok(PayloadMessage::decode(bytes)?.into())
     }
 }
 
 impl PayloadMessage {
-    /// Hands the command's octets to a holder that wipes them.
+    /// Wipes the command bytes.
     pub(crate) fn wipe(self) {
         drop(self.command.map(Secret::from));
     }
 }
 
 impl From<&Payload> for PayloadMessage {
-    /// The caller wipes it.
+    /// The caller must `wipe` the result.
     fn from(payload: &Payload) -> PayloadMessage {
         match payload {
             Payload::Blank => PayloadMessage::default(),
-            Payload::Command(octets) => {
-                PayloadMessage { command: Some(octets.as_bytes().to_vec()), members: None }
+            Payload::Command(bytes) => {
+                PayloadMessage { command: Some(bytes.as_bytes().to_vec()), members: None }
             }
             Payload::Members(members) => PayloadMessage { command: None, members: Some(members.into()) },
         }
@@ -167,7 +167,7 @@ impl From<&Payload> for PayloadMessage {
 impl From<PayloadMessage> for Payload {
     fn from(message: PayloadMessage) -> Payload {
         match (message.command, message.members) {
-            (Some(octets), _) => Payload::Command(Arc::new(Secret::from(octets))),
+            (Some(bytes), _) => Payload::Command(Arc::new(Secret::from(bytes))),
             (None, Some(members)) => Payload::Members(members.into()),
             (None, None) => Payload::Blank,
         }

@@ -1,13 +1,13 @@
-//! What a node proves itself with, on disk: its key and certificates, sealed with the storage key.
+//! The node's key and certificates on disk, sealed with the storage key.
 //!
 //! ```text
-//!   joining       the key that a node asks to be taken in with; the same one after an interruption
-//!   credentials   key, certificate, the authority's certificate; a founder's also the authority's key, until that
-//!                 is in the replicated state
+//!   joining       the key for a join request; reused after an interruption
+//!   credentials   key, certificate and CA certificate; on the founder also the CA key, until that is in the
+//!                 replicated state
 //! ```
 //!
-//! A key on disk before it is shown to anybody: a node that asks twice is known by it, and takes no second use of its
-//! token.
+//! The key is stored before it is first presented, so that a repeated join is recognized and does not use the token
+//! twice.
 
 use std::{fs, io};
 
@@ -15,19 +15,19 @@ use crypto::Secret;
 use prost::Message;
 
 use super::error::StoreError;
-use super::identity::{DataDir, write_whole};
-use super::seal::{Vault, place};
+use super::identity::{DataDir, write_atomically};
+use super::seal::{Keyring, encode_context};
 use crate::pki::{Credentials, NodeKey};
 
 const CREDENTIALS: &str = "credentials";
 const JOINING: &str = "joining";
 
-/// What `credentials` holds.
+/// The contents of the `credentials` file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Kept {
+pub struct StoredCredentials {
     pub credentials: Credentials,
-    /// Of the authority, PKCS #8: until the cluster's first command is committed.
-    pub authority_key: Option<Secret>,
+    /// The CA key (PKCS #8), kept until the cluster's first command is committed.
+    pub ca_key: Option<Secret>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -42,58 +42,59 @@ struct KeptMessage {
     authority_key: Option<Vec<u8>>,
 }
 
-pub fn save(dir: &DataDir, vault: &Vault, kept: &Kept) -> Result<(), StoreError> {
+pub fn save(dir: &DataDir, keyring: &Keyring, stored: &StoredCredentials) -> Result<(), StoreError> {
     let message = KeptMessage {
-        authority: kept.credentials.authority.clone(),
-        certificate: kept.credentials.certificate.clone(),
-        key: kept.credentials.key.as_bytes().to_vec(),
-        authority_key: kept.authority_key.as_ref().map(|key| key.as_bytes().to_vec()),
+        authority: stored.credentials.ca_certificate.clone(),
+        certificate: stored.credentials.certificate.clone(),
+        key: stored.credentials.key.as_bytes().to_vec(),
+        authority_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
     };
     let plain = Secret::from(message.encode_to_vec());
-    write_whole(&dir.file(CREDENTIALS), &vault.seal(&place_of(CREDENTIALS, b""), plain.as_bytes()))
+    write_atomically(&dir.file(CREDENTIALS), &keyring.seal(&context_for(CREDENTIALS, b""), plain.as_bytes()))
 }
 
-/// A member has them: without them it cannot speak to anybody, and nobody would give it others.
-pub fn load(dir: &DataDir, vault: &Vault) -> Result<Kept, StoreError> {
+/// Loads a member's credentials. A missing file counts as damage: the node cannot authenticate or obtain new ones.
+pub fn load(dir: &DataDir, keyring: &Keyring) -> Result<StoredCredentials, StoreError> {
     let file = dir.file(CREDENTIALS);
     let sealed = match fs::read(&file) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(StoreError::damaged(dir.path(), "the credentials are gone"));
+            return Err(StoreError::damaged(dir.path(), "the credentials are missing"));
         }
         Err(error) => return Err(StoreError::io("read", file)(error)),
     };
-    let damaged = |_| StoreError::damaged(dir.path(), "the credentials do not open");
-    let plain = vault.open_sealed(&place_of(CREDENTIALS, b""), &sealed).map_err(damaged)?;
+    let damaged = |_| StoreError::damaged(dir.path(), "the credentials cannot be decrypted");
+    let plain = keyring.open_sealed(&context_for(CREDENTIALS, b""), &sealed).map_err(damaged)?;
     let message = KeptMessage::decode(plain.as_bytes())
-        .map_err(|_| StoreError::damaged(dir.path(), "the credentials are no message"))?;
-    Ok(Kept {
+        .map_err(|_| StoreError::damaged(dir.path(), "the credentials are malformed"))?;
+    Ok(StoredCredentials {
         credentials: Credentials {
-            authority: message.authority,
+            ca_certificate: message.authority,
             certificate: message.certificate,
             key: Secret::from(message.key),
         },
-        authority_key: message.authority_key.map(Secret::from),
+        ca_key: message.authority_key.map(Secret::from),
     })
 }
 
-/// The key to join the cluster of that authority with. One that was made for it before is used again; what does not
-/// open, or was made for another cluster, is replaced: nothing depends on it yet.
-pub fn joining_key(dir: &DataDir, authority: &[u8; 32]) -> Result<NodeKey, StoreError> {
-    let vault = dir.vault()?;
-    let place = place_of(JOINING, authority);
-    let known = fs::read(dir.file(JOINING)).ok().and_then(|sealed| vault.open_sealed(&place, &sealed).ok());
+/// Returns the key for joining the cluster whose CA has this hash, reusing a stored key if there is one. A key that
+/// cannot be decrypted or was generated for another cluster is replaced, since nothing depends on it yet.
+pub fn joining_key(dir: &DataDir, ca_hash: &[u8; 32]) -> Result<NodeKey, StoreError> {
+    let keyring = dir.keyring()?;
+    let context = context_for(JOINING, ca_hash);
+    let known =
+        fs::read(dir.file(JOINING)).ok().and_then(|sealed| keyring.open_sealed(&context, &sealed).ok());
     if let Some(key) = known.and_then(|octets| NodeKey::from_pkcs8(&octets).ok()) {
         return Ok(key);
     }
     let key = NodeKey::generate()
-        .map_err(|error| StoreError::Engine { doing: "make a key", why: error.to_string() })?;
-    write_whole(&dir.file(JOINING), &vault.seal(&place, key.to_pkcs8().as_bytes()))?;
+        .map_err(|error| StoreError::Engine { doing: "generate a key", why: error.to_string() })?;
+    write_atomically(&dir.file(JOINING), &keyring.seal(&context, key.to_pkcs8().as_bytes()))?;
     Ok(key)
 }
 
-fn place_of(name: &str, of: &[u8]) -> Vec<u8> {
-    place(&[b"pontoon credentials", name.as_bytes(), of])
+fn context_for(name: &str, of: &[u8]) -> Vec<u8> {
+    encode_context(&[b"pontoon credentials", name.as_bytes(), of])
 }
 
 #[cfg(test)]
@@ -101,32 +102,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_come_back_and_are_in_clear_nowhere() {
+    fn credentials_round_trip_and_are_encrypted() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        let vault = held.vault().unwrap();
-        assert!(load(&held, &vault).unwrap_err().is_damage());
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let keyring = data_dir.keyring().unwrap();
+        assert!(load(&data_dir, &keyring).unwrap_err().is_damage());
         let credentials = Credentials {
-            authority: b"a certificate".to_vec(),
+            ca_certificate: b"a certificate".to_vec(),
             certificate: b"another".to_vec(),
             key: Secret::from_slice(b"a private key"),
         };
-        for authority_key in [Some(Secret::from_slice(b"the authority's")), None] {
-            let kept = Kept { credentials: credentials.clone(), authority_key };
-            save(&held, &vault, &kept).unwrap();
-            assert_eq!(load(&held, &vault).unwrap(), kept);
+        for ca_key in [Some(Secret::from_slice(b"the authority's")), None] {
+            let stored = StoredCredentials { credentials: credentials.clone(), ca_key };
+            save(&data_dir, &keyring, &stored).unwrap();
+            assert_eq!(load(&data_dir, &keyring).unwrap(), stored);
         }
-        let on_disk = fs::read(held.file(CREDENTIALS)).unwrap();
+        let on_disk = fs::read(data_dir.file(CREDENTIALS)).unwrap();
         assert!(!on_disk.windows(13).any(|octets| octets == b"a private key"));
     }
 
     #[test]
-    fn a_joiner_keeps_its_key_for_the_same_cluster_only() {
+    fn joining_key_is_reused_only_for_same_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        let first = joining_key(&held, &[1; 32]).unwrap();
-        assert_eq!(joining_key(&held, &[1; 32]).unwrap().public(), first.public());
-        assert_ne!(joining_key(&held, &[2; 32]).unwrap().public(), first.public());
-        assert!(held.identity().unwrap().is_none(), "it is still vacant");
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let first = joining_key(&data_dir, &[1; 32]).unwrap();
+        assert_eq!(joining_key(&data_dir, &[1; 32]).unwrap().public(), first.public());
+        assert_ne!(joining_key(&data_dir, &[2; 32]).unwrap().public(), first.public());
+        assert!(data_dir.identity().unwrap().is_none(), "the directory is still uninitialized");
     }
 }

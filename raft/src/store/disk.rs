@@ -1,8 +1,7 @@
-//! All that the write-ahead log and the witness do to files.
+//! The file operations of the write-ahead log and the high-water mark.
 //!
-//! A seam for tests: they put a disk below it that forgets what was not synced when its power is cut, tears what was
-//! being written, and fails on demand (`raft/tests/crash_points.rs`). In production it is one indirect call beside a
-//! system call.
+//! Tests substitute a disk that loses unsynced data on power loss, tears writes in progress, and fails on demand
+//! (`raft/tests/crash_points.rs`). In production, the cost is one indirect call per system call.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
@@ -11,41 +10,41 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 pub trait Disk: Debug + Send + Sync {
-    /// Opens a file for reading and writing. With `create` an empty one is made when there is none; its name is durable
-    /// after `sync_dir` only.
+    /// Opens a file for reading and writing. With `create`, creates a missing file; its name is durable only after
+    /// `sync_dir`.
     fn open(&self, path: &Path, create: bool) -> io::Result<Box<dyn DiskFile>>;
 
-    /// The names in a directory, in any order.
+    /// Returns the file names in a directory, in any order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes durable which names there are in `dir`.
+    /// Makes the directory entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Octets after which a log goes on in another file.
+    /// Returns the size in bytes at which the log starts a new file.
     fn file_len(&self) -> u64 {
         4 << 20
     }
 }
 
-/// Offsets and lengths are in octets.
+/// An open file. Offsets and lengths are in bytes.
 pub trait DiskFile: Debug + Send + Sync {
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills all of `octets`, or fails.
-    fn read_at(&self, octets: &mut [u8], at: u64) -> io::Result<()>;
+    /// Fills all of `bytes`, or fails.
+    fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()>;
 
-    /// Writes all of `octets`, or fails.
-    fn write_at(&self, octets: &[u8], at: u64) -> io::Result<()>;
+    /// Writes all of `bytes`, or fails.
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
     fn set_size(&self, size: u64) -> io::Result<()>;
 
-    /// What was written, and the size, are on stable storage when it returns.
+    /// Flushes the written data and the file size to stable storage.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The operating system's.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -73,12 +72,12 @@ impl DiskFile for File {
         Ok(self.metadata()?.len())
     }
 
-    fn read_at(&self, octets: &mut [u8], at: u64) -> io::Result<()> {
-        self.read_exact_at(octets, at)
+    fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
+        self.read_exact_at(bytes, at)
     }
 
-    fn write_at(&self, octets: &[u8], at: u64) -> io::Result<()> {
-        self.write_all_at(octets, at)
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.write_all_at(bytes, at)
     }
 
     fn set_size(&self, size: u64) -> io::Result<()> {

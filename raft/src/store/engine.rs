@@ -1,11 +1,12 @@
-//! What a log is kept in: the choice, and what every engine has to do.
+//! The choice of storage engine for the log, and the traits that each engine implements.
 //!
 //! ```text
-//!   LogStore ──> DiskLog ──> Writer ──> Keeper    wal, sled        one thread
-//!                   └────────────────> Reader     wal, sled        any thread
+//!   LogStore ──> DiskLog ──> Writer ──> EngineWriter    wal, sled        one thread
+//!                   └─────────────────> EngineReader    wal, sled        any thread
 //! ```
 //!
-//! Group commit, the memory of the tail, the witness and what an error means are the same for all (`log`, `writer`).
+//! Group commit, the in-memory tail, the high-water mark and error handling are common to all engines (`log`,
+//! `writer`).
 
 use std::fmt::Debug;
 use std::io;
@@ -17,19 +18,19 @@ use super::disk::Disk;
 use super::error::StoreError;
 use super::{Bounds, Entry, LogId, Vote, sled, wal};
 
-/// Chosen when a log is begun. A log stays in the engine that it was begun in.
+/// A storage engine. It is chosen when a log is created and never changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Engine {
-    /// A write-ahead log in segments, our own.
+    /// This crate's segmented write-ahead log.
     #[default]
     Wal,
-    /// sled 0.34.7. After a loss of power it may find its own file corrupt.
+    /// sled 0.34.7. Its file may be corrupt after a power loss.
     Sled,
 }
 
 impl Engine {
-    /// The engine whose files are in `folder`.
-    pub(super) fn of(disk: &dyn Disk, folder: &Path) -> Result<Option<Engine>, StoreError> {
+    /// Returns the engine whose files are in `folder`.
+    pub(super) fn detect(disk: &dyn Disk, folder: &Path) -> Result<Option<Engine>, StoreError> {
         let names = match disk.list(folder) {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -42,49 +43,48 @@ impl Engine {
     }
 }
 
-/// An opened log, read and found to be whole in itself.
+/// An opened log that was read and found internally consistent.
 pub(super) struct Opened {
     pub bounds: Bounds,
-    /// The index of the first entry, or where it would be.
+    /// The index of the first entry, or the index that it would have.
     pub first: u64,
-    pub keeper: Box<dyn Keeper>,
-    pub reader: Arc<dyn Reader>,
+    pub engine_writer: Box<dyn EngineWriter>,
+    pub reader: Arc<dyn EngineReader>,
 }
 
-/// What is to be known beside the entries.
+/// The persistent Raft state other than the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Marks {
+pub(super) struct HardState {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
 }
 
-/// The side of an engine that writes. What a call is asked for is on stable storage when it returns; after an error
-/// there is no further call.
-pub(super) trait Keeper: Send {
-    /// Called once, before all others and when nothing acknowledged is missing: makes durable what was found, and only
-    /// now changes files.
-    fn settle(&mut self) -> Result<(), StoreError>;
+/// The write side of an engine. Each change is on stable storage when its call returns. No call follows an error.
+pub(super) trait EngineWriter: Send {
+    /// Makes the recovered state durable. Called once, before any other method and after checking that nothing
+    /// acknowledged is missing. Files must not be modified before this call.
+    fn finish_recovery(&mut self) -> Result<(), StoreError>;
 
-    /// Adds entries behind the last one, and writes the marks that have changed.
-    fn write(&mut self, entries: &[&Entry], marks: Marks) -> Result<(), StoreError>;
+    /// Appends entries and writes the parts of the hard state that have changed.
+    fn write(&mut self, entries: &[&Entry], hard_state: HardState) -> Result<(), StoreError>;
 
-    /// Removes the entries behind `after`, which is in the log or the purge mark.
+    /// Removes the entries after `after`, which is in the log or is the last purged id.
     fn truncate(&mut self, after: Option<LogId>) -> Result<(), StoreError>;
 
-    /// Removes the entries up to `upto`, which may lie behind the last one.
+    /// Removes the entries up to `upto`, which may be beyond the last entry.
     fn purge(&mut self, upto: LogId) -> Result<(), StoreError>;
 
-    /// Clears away a little of what a purge has left behind, while nothing else is to do; true while there is more.
-    fn tidy(&mut self) -> Result<bool, StoreError> {
+    /// Deletes a small batch of purged data while the writer is idle. Returns whether more remains.
+    fn collect_garbage(&mut self) -> Result<bool, StoreError> {
         Ok(false)
     }
 }
 
-/// The side of an engine that reads, beside the writer.
-pub(super) trait Reader: Debug + Send + Sync {
-    /// The entries of `range` that are on disk, in order.
+/// The read side of an engine, used concurrently with the writer.
+pub(super) trait EngineReader: Debug + Send + Sync {
+    /// Returns the entries of `range` that are on disk, in order.
     fn read(&self, range: Range<u64>) -> Result<Vec<Entry>, StoreError>;
 
-    /// Octets that the log takes.
-    fn octets(&self) -> Result<u64, StoreError>;
+    /// Returns the size of the log on disk, in bytes.
+    fn disk_bytes(&self) -> Result<u64, StoreError>;
 }

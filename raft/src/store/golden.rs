@@ -1,6 +1,7 @@
-//! What version 1 left on disk is read by this one: one file of each kind, sealed under a key that is kept beside them.
+//! Checks that files written by version 1 are still readable: one golden file of each kind, stored with its storage
+//! key.
 //!
-//! Sealed octets are others each time, so only their meaning can be the same.
+//! Sealing is randomized, so the tests compare decoded contents, not bytes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use crypto::Secret;
 use ipsec::types::Millis;
 
-use super::credentials::{self, Kept};
+use super::credentials::{self, StoredCredentials};
 use super::identity::{DataDir, Identity, Phase};
 use super::record::Sealer;
 use super::seal::KEY_FILE;
@@ -18,7 +19,7 @@ use super::snapshot::{Meta, Snapshots};
 use super::{DiskLog, Engine, Entry, LogId, LogStore, Members, Payload, Peer, StoreError};
 use crate::golden;
 use crate::pki::Credentials;
-use crate::state::{Authority, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, State};
+use crate::state::{Ca, ClusterId, Command, CreateCluster, KeyHash, NewMember, NodeId, State};
 
 const LAST: LogId = LogId { term: 2, node: 1, index: 30 };
 
@@ -47,93 +48,96 @@ fn state() -> State {
         name: "lyon".into(),
         id: ClusterId([7; 16]),
         founder: NodeId(1),
-        founder_as: NewMember { name, address, software: "0.1.0".into(), speaks: 1 },
+        founder_member: NewMember { name, address, software: "0.1.0".into(), max_version: 1 },
         founder_key: KeyHash([1; 32]),
-        authority: Authority { certificate: vec![0x30; 40], key: Secret::from([2; 32]) },
+        ca: Ca { certificate: vec![0x30; 40], key: Secret::from([2; 32]) },
         at: Millis(1),
     };
-    state.apply(2, &Command::CreateCluster(create)).result.expect("it is the first");
+    state.apply(2, &Command::CreateCluster(create)).result.expect("CreateCluster is the first command");
     state
 }
 
-/// A directory with the golden storage key.
-fn held() -> (tempfile::TempDir, DataDir) {
+/// Returns a data directory with the golden storage key.
+fn golden_dir() -> (tempfile::TempDir, DataDir) {
     let dir = tempfile::tempdir().unwrap();
-    let held = DataDir::take(dir.path(), None).unwrap();
-    held.vault().unwrap();
+    let held = DataDir::acquire(dir.path(), None).unwrap();
+    held.keyring().unwrap();
     let key = held.file(KEY_FILE);
     fs::write(&key, golden::then("disk/storage-key.v1.txt", &fs::read(&key).unwrap())).unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     (dir, held)
 }
 
-/// Puts the golden one in the place of a file that was written now.
-fn age(held: &DataDir, name: &str, golden: &str) {
+/// Replaces a newly written file with its golden version.
+fn replace_with_golden(held: &DataDir, name: &str, golden: &str) {
     let file = held.file(name);
     fs::write(&file, golden::then(golden, &fs::read(&file).unwrap())).unwrap();
 }
 
 #[test]
 fn golden_identity_and_credentials() {
-    let (_dir, held) = held();
-    let vault = held.bind(&identity()).unwrap();
-    age(&held, "identity", "disk/identity.v1.bin");
+    let (_dir, held) = golden_dir();
+    let keyring = held.bind(&identity()).unwrap();
+    replace_with_golden(&held, "identity", "disk/identity.v1.bin");
     assert_eq!(held.identity().unwrap().unwrap().0, identity());
     let credentials = Credentials {
-        authority: b"a certificate".to_vec(),
+        ca_certificate: b"a certificate".to_vec(),
         certificate: b"another".to_vec(),
         key: Secret::from_slice(b"a private key"),
     };
-    let kept = Kept { credentials, authority_key: Some(Secret::from_slice(b"the authority's")) };
-    credentials::save(&held, &vault, &kept).unwrap();
-    age(&held, "credentials", "disk/credentials.v1.bin");
-    assert_eq!(credentials::load(&held, &vault).unwrap(), kept);
+    let stored = StoredCredentials { credentials, ca_key: Some(Secret::from_slice(b"the authority's")) };
+    credentials::save(&held, &keyring, &stored).unwrap();
+    replace_with_golden(&held, "credentials", "disk/credentials.v1.bin");
+    assert_eq!(credentials::load(&held, &keyring).unwrap(), stored);
 }
 
 #[test]
 fn golden_snapshot_file() {
-    let (_dir, held) = held();
-    let vault = Arc::new(held.vault().unwrap());
-    let snapshots = Snapshots::open(&held.file("snapshots"), &identity(), vault).unwrap();
+    let (_dir, held) = golden_dir();
+    let keyring = Arc::new(held.keyring().unwrap());
+    let snapshots = Snapshots::open(&held.file("snapshots"), &identity(), keyring).unwrap();
     let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LogId { index: 0, ..LAST }) };
     snapshots.create(meta.clone(), |out| state().encode_snapshot(out)).unwrap();
     let name = "snapshots/snap-00000000000000000030-00000000000000000002-00000000000000000001";
-    age(&held, name, "disk/snapshot.v1.bin");
+    replace_with_golden(&held, name, "disk/snapshot.v1.bin");
     let old = snapshots.latest().unwrap().unwrap();
     assert_eq!((&old.meta, old.state().unwrap().digest()), (&meta, state().digest()));
 }
 
 fn entries() -> Vec<Entry> {
-    // sled has the command in two pieces.
+    // Large enough that the sled engine splits it into two pieces.
     let command = Payload::Command(Arc::new(Secret::from(vec![5; 4_000])));
     let payloads = [Payload::Blank, command, Payload::Members(members())];
     let entry = |(at, payload)| Entry { id: LogId { index: at as u64, ..LAST }, payload };
     payloads.into_iter().enumerate().map(entry).collect()
 }
 
-/// Opens the log of a directory, and begins one where `phase` says so.
+/// Opens the log of a directory, creating it if `phase` allows.
 fn open(held: &DataDir, phase: Phase, engine: Engine) -> Result<DiskLog, StoreError> {
     let identity = Identity { phase, ..identity() };
-    DiskLog::open(held, &identity, Arc::new(held.vault()?), Arc::default(), engine)
+    DiskLog::open(held, &identity, Arc::new(held.keyring()?), Arc::default(), engine)
 }
 
 #[test]
 fn golden_write_ahead_log() {
-    let (_dir, held) = held();
+    let (_dir, held) = golden_dir();
     let log = open(&held, Phase::Founding, Engine::Wal).unwrap();
     log.append(entries(), Box::new(|outcome| outcome.unwrap()));
     drop(log);
-    age(&held, "log/0000000000000001.wal", "disk/log.v1.wal");
+    replace_with_golden(&held, "log/0000000000000001.wal", "disk/log.v1.wal");
     let old = open(&held, Phase::Member, Engine::Wal).unwrap();
     assert_eq!(old.read(0..u64::MAX).unwrap(), entries());
 }
 
-/// A key and a value of sled's each, behind the length of the value.
+/// The golden file is a sequence of sled key, value length and value.
 #[test]
 fn golden_pieces_in_sled() {
-    let (_dir, held) = held();
-    let sealer =
-        Sealer { vault: Arc::new(held.vault().unwrap()), cluster: identity().cluster, node: identity().node };
+    let (_dir, held) = golden_dir();
+    let sealer = Sealer {
+        keyring: Arc::new(held.keyring().unwrap()),
+        cluster: identity().cluster,
+        node: identity().node,
+    };
     let entries = entries();
     let (mut now, mut before) = (Vec::new(), GENESIS);
     for entry in &entries {
@@ -146,28 +150,28 @@ fn golden_pieces_in_sled() {
     }
     let old = golden::then("disk/sled.v1.bin", &now);
     let (mut rest, mut assembler, mut records) = (old.as_slice(), Assembler::default(), Vec::new());
-    while let Some((key, behind)) = rest.split_first_chunk::<11>() {
-        let (length, behind) = behind.split_first_chunk::<4>().unwrap();
-        let (value, behind) = behind.split_at(u32::from_be_bytes(*length) as usize);
+    while let Some((key, remainder)) = rest.split_first_chunk::<11>() {
+        let (length, remainder) = remainder.split_first_chunk::<4>().unwrap();
+        let (value, remainder) = remainder.split_at(u32::from_be_bytes(*length) as usize);
         records.extend(assembler.add(key, value).unwrap());
-        rest = behind;
+        rest = remainder;
     }
     assembler.finish().unwrap();
     let read: Vec<Entry> = records.iter().map(|linked| sealer.open(&linked.record).unwrap()).collect();
     assert_eq!(read, entries);
-    assert!(records.windows(2).all(|pair| pair[0].digest == pair[1].before), "the chain holds");
+    assert!(records.windows(2).all(|pair| pair[0].digest == pair[1].before), "the hash chain is intact");
 }
 
-/// A newer program has written here, and the older one is started again: to that it looks like damage.
+/// After a downgrade, data in a newer format must not be mistaken for damage.
 #[test]
-fn a_newer_format_is_no_damage() {
-    let (_dir, held) = held();
+fn newer_format_is_not_damage() {
+    let (_dir, held) = golden_dir();
     drop(open(&held, Phase::Founding, Engine::Sled).unwrap());
     let mut value = pieces::frame(b'E', &[b"of another form"]);
     value[2] += 1;
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&value[2..4]), &value[8..]);
     value[4..8].copy_from_slice(&checksum.to_be_bytes());
-    // The threads of the closed log let go of its file a moment later.
+    // The threads of the closed log release its file shortly afterwards.
     let db = loop {
         match ::sled::open(held.file("log")) {
             Err(::sled::Error::Io(_)) => std::thread::sleep(std::time::Duration::from_millis(5)),

@@ -1,16 +1,16 @@
-//! A second opinion on how far the log goes, in a file of its own.
+//! The high-water mark: an independent record of how far the log was acknowledged.
 //!
-//! Any log takes a cut-off file for a crash and opens with a shorter one; a backup put in its place is whole, too. A node
-//! that goes on with a shorter log has broken its promises. So after each flush, and before anything is acknowledged, the
-//! last log id and the vote are written here as well:
+//! A log treats a truncated file as a crash and opens with fewer entries, and a restored backup also looks intact. A
+//! node that continues with a shorter log violates Raft's guarantees. So after each flush, and before anything is
+//! acknowledged, the last log id and the vote are also written to a separate file:
 //!
 //! ```text
-//!   flush of the log ──> witness (pwrite) ──> acknowledge
+//!   flush of the log ──> high-water mark (pwrite) ──> acknowledge
 //! ```
 //!
-//! No sync of its own: after a crash of the process the file is exact; after a loss of power it may be some seconds old,
-//! and then still names a lower bound. Before the log gets shorter on purpose it is lowered *and* synced. Two slots
-//! written in turn, so that a torn write leaves the other one.
+//! The file is normally not synced. It is exact after a process crash; after a power loss it may be a few seconds old,
+//! which is still a lower bound. Before a deliberate truncation, the mark is lowered *and* synced. Two slots are
+//! written alternately, so a torn write leaves the other intact.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,69 +23,77 @@ const MAGIC: &[u8; 8] = b"pontoonW";
 const VERSION: u32 = 1;
 /// magic 8, version 4, checksum 4, number 8, last 1 + 24, vote 1 + 17
 const SLOT_LEN: usize = 67;
-/// Slots lie in sectors of their own.
+/// The distance between the slots, so that they never share a sector.
 const SLOT_STRIDE: u64 = 4096;
 
-/// What was acknowledged.
+/// The last acknowledged entry and vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Claim {
+pub struct HighWaterMark {
     pub last: Option<LogId>,
     pub vote: Option<Vote>,
 }
 
 #[derive(Debug)]
-pub struct Witness {
+pub struct HighWaterFile {
     file: Box<dyn DiskFile>,
     path: PathBuf,
     number: u64,
-    claim: Claim,
+    mark: HighWaterMark,
 }
 
-impl Witness {
-    /// Opens the file, or makes one that claims nothing when there is none and `may_create` is set.
-    pub fn open(disk: &dyn Disk, path: &Path, may_create: bool, dir: &Path) -> Result<Witness, StoreError> {
+impl HighWaterFile {
+    /// Opens the file. If it does not exist and `may_create` is set, creates it with an empty mark.
+    pub fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        may_create: bool,
+        dir: &Path,
+    ) -> Result<HighWaterFile, StoreError> {
         let file = disk.open(path, may_create).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => StoreError::damaged(dir, "the witness of the log is gone"),
+            io::ErrorKind::NotFound => {
+                StoreError::damaged(dir, "the high-water mark file of the log is missing")
+            }
             _ => StoreError::io("open", path)(error),
         })?;
-        let mut witness = Witness { file, path: path.to_owned(), number: 0, claim: Claim::default() };
-        let slots = [witness.read(0)?, witness.read(1)?];
+        let mut high_water =
+            HighWaterFile { file, path: path.to_owned(), number: 0, mark: HighWaterMark::default() };
+        let slots = [high_water.read(0)?, high_water.read(1)?];
         match slots.into_iter().flatten().max_by_key(|(number, _)| *number) {
-            Some((number, claim)) => {
-                witness.number = number;
-                witness.claim = claim;
+            Some((number, mark)) => {
+                high_water.number = number;
+                high_water.mark = mark;
             }
             None if !may_create => {
-                return Err(StoreError::damaged(dir, "the witness of the log is unreadable"));
+                return Err(StoreError::damaged(dir, "the high-water mark file of the log is unreadable"));
             }
-            None => witness.settle(Claim::default())?,
+            None => high_water.reset(HighWaterMark::default())?,
         }
-        Ok(witness)
+        Ok(high_water)
     }
 
-    pub fn claim(&self) -> Claim {
-        self.claim
+    pub fn mark(&self) -> HighWaterMark {
+        self.mark
     }
 
-    pub fn write(&mut self, claim: Claim) -> Result<(), StoreError> {
-        if claim == self.claim && self.number > 0 { Ok(()) } else { self.put(claim) }
+    pub fn write(&mut self, mark: HighWaterMark) -> Result<(), StoreError> {
+        if mark == self.mark && self.number > 0 { Ok(()) } else { self.put(mark) }
     }
 
-    /// Claims this for good, also when it is less than before: in both slots, so that one is left when the other is torn,
-    /// and none can bring back an older claim.
-    pub fn settle(&mut self, claim: Claim) -> Result<(), StoreError> {
-        self.put(claim)?;
-        self.put(claim)?;
+    /// Durably sets the mark, even to a lower value. Writes both slots, so that a later torn write cannot expose an
+    /// older mark.
+    pub fn reset(&mut self, mark: HighWaterMark) -> Result<(), StoreError> {
+        self.put(mark)?;
+        self.put(mark)?;
         self.sync()
     }
 
-    fn put(&mut self, claim: Claim) -> Result<(), StoreError> {
+    fn put(&mut self, mark: HighWaterMark) -> Result<(), StoreError> {
         let number = self.number + 1;
         self.file
-            .write_at(&encode(number, claim), (number % 2) * SLOT_STRIDE)
+            .write_at(&encode(number, mark), (number % 2) * SLOT_STRIDE)
             .map_err(StoreError::io("write", &self.path))?;
         self.number = number;
-        self.claim = claim;
+        self.mark = mark;
         Ok(())
     }
 
@@ -93,64 +101,64 @@ impl Witness {
         self.file.sync().map_err(StoreError::io("sync", &self.path))
     }
 
-    fn read(&self, slot: u64) -> Result<Option<(u64, Claim)>, StoreError> {
-        let mut octets = [0; SLOT_LEN];
-        match self.file.read_at(&mut octets, slot * SLOT_STRIDE) {
-            Ok(()) => decode(&octets, &self.path),
+    fn read(&self, slot: u64) -> Result<Option<(u64, HighWaterMark)>, StoreError> {
+        let mut bytes = [0; SLOT_LEN];
+        match self.file.read_at(&mut bytes, slot * SLOT_STRIDE) {
+            Ok(()) => decode(&bytes, &self.path),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(StoreError::io("read", &self.path)(error)),
         }
     }
 }
 
-fn encode(number: u64, claim: Claim) -> [u8; SLOT_LEN] {
-    let mut octets = Vec::with_capacity(SLOT_LEN);
-    octets.extend_from_slice(MAGIC);
-    octets.extend_from_slice(&VERSION.to_be_bytes());
-    octets.extend_from_slice(&[0; 4]);
-    octets.extend_from_slice(&number.to_be_bytes());
-    let last = claim.last.unwrap_or(LogId { term: 0, node: 0, index: 0 });
-    octets.push(u8::from(claim.last.is_some()));
+fn encode(number: u64, mark: HighWaterMark) -> [u8; SLOT_LEN] {
+    let mut bytes = Vec::with_capacity(SLOT_LEN);
+    bytes.extend_from_slice(MAGIC);
+    bytes.extend_from_slice(&VERSION.to_be_bytes());
+    bytes.extend_from_slice(&[0; 4]);
+    bytes.extend_from_slice(&number.to_be_bytes());
+    let last = mark.last.unwrap_or(LogId { term: 0, node: 0, index: 0 });
+    bytes.push(u8::from(mark.last.is_some()));
     for value in [last.term, last.node, last.index] {
-        octets.extend_from_slice(&value.to_be_bytes());
+        bytes.extend_from_slice(&value.to_be_bytes());
     }
-    let vote = claim.vote.unwrap_or(Vote { term: 0, node: 0, committed: false });
-    octets.push(u8::from(claim.vote.is_some()));
+    let vote = mark.vote.unwrap_or(Vote { term: 0, node: 0, committed: false });
+    bytes.push(u8::from(mark.vote.is_some()));
     for value in [vote.term, vote.node] {
-        octets.extend_from_slice(&value.to_be_bytes());
+        bytes.extend_from_slice(&value.to_be_bytes());
     }
-    octets.push(u8::from(vote.committed));
-    let checksum = crc32c::crc32c(&octets[16..]);
-    octets[12..16].copy_from_slice(&checksum.to_be_bytes());
-    octets.try_into().expect("the fields add up to SLOT_LEN")
+    bytes.push(u8::from(vote.committed));
+    let checksum = crc32c::crc32c(&bytes[16..]);
+    bytes[12..16].copy_from_slice(&checksum.to_be_bytes());
+    bytes.try_into().expect("the fields add up to SLOT_LEN")
 }
 
-/// `None`: this slot was never written, or was torn.
-fn decode(octets: &[u8; SLOT_LEN], path: &Path) -> Result<Option<(u64, Claim)>, StoreError> {
+/// Decodes a slot. Returns `None` if it was never written or is torn.
+fn decode(bytes: &[u8; SLOT_LEN], path: &Path) -> Result<Option<(u64, HighWaterMark)>, StoreError> {
     let number_at = |at: usize| {
         let mut value = [0; 8];
-        value.copy_from_slice(&octets[at..at + 8]);
+        value.copy_from_slice(&bytes[at..at + 8]);
         u64::from_be_bytes(value)
     };
     let short_at = |at: usize| {
         let mut value = [0; 4];
-        value.copy_from_slice(&octets[at..at + 4]);
+        value.copy_from_slice(&bytes[at..at + 4]);
         u32::from_be_bytes(value)
     };
-    if &octets[..8] != MAGIC || crc32c::crc32c(&octets[16..]) != short_at(12) {
+    if &bytes[..8] != MAGIC || crc32c::crc32c(&bytes[16..]) != short_at(12) {
         return Ok(None);
     }
     if short_at(8) != VERSION {
         return Err(StoreError::Version { path: path.to_owned(), found: short_at(8), known: VERSION });
     }
     let last =
-        (octets[24] == 1).then(|| LogId { term: number_at(25), node: number_at(33), index: number_at(41) });
-    let vote = (octets[49] == 1).then(|| Vote {
+        (bytes[24] == 1).then(|| LogId { term: number_at(25), node: number_at(33), index: number_at(41) });
+    let vote = (bytes[49] == 1).then(|| Vote {
         term: number_at(50),
         node: number_at(58),
-        committed: octets[66] == 1,
+        committed: bytes[66] == 1,
     });
-    Ok(Some((number_at(16), Claim { last, vote })))
+    Ok(Some((number_at(16), HighWaterMark { last, vote })))
 }
 
 #[cfg(test)]
@@ -158,36 +166,36 @@ mod tests {
     use super::super::disk::RealDisk;
     use super::*;
 
-    fn open(path: &Path, may_create: bool) -> Result<Witness, StoreError> {
-        Witness::open(&RealDisk, path, may_create, path.parent().unwrap())
+    fn open(path: &Path, may_create: bool) -> Result<HighWaterFile, StoreError> {
+        HighWaterFile::open(&RealDisk, path, may_create, path.parent().unwrap())
     }
 
-    fn claim(index: u64) -> Claim {
-        Claim {
+    fn mark_at(index: u64) -> HighWaterMark {
+        HighWaterMark {
             last: Some(LogId { term: 3, node: 2, index }),
             vote: Some(Vote { term: 4, node: 1, committed: true }),
         }
     }
 
     #[test]
-    fn the_latest_claim_comes_back_and_a_torn_one_leaves_the_one_before() {
+    fn latest_mark_is_read_and_torn_write_falls_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("witness");
-        let mut witness = open(&path, true).unwrap();
-        assert_eq!(witness.claim(), Claim::default());
+        let mut high_water = open(&path, true).unwrap();
+        assert_eq!(high_water.mark(), HighWaterMark::default());
         for index in 1..=5 {
-            witness.write(claim(index)).unwrap();
+            high_water.write(mark_at(index)).unwrap();
         }
-        let number = witness.number;
-        assert_eq!(open(&path, false).unwrap().claim(), claim(5));
-        witness.file.write_at(b"torn", (number % 2) * SLOT_STRIDE + 30).unwrap();
-        assert_eq!(open(&path, false).unwrap().claim(), claim(4));
-        witness.file.write_at(b"torn", ((number + 1) % 2) * SLOT_STRIDE + 30).unwrap();
+        let number = high_water.number;
+        assert_eq!(open(&path, false).unwrap().mark(), mark_at(5));
+        high_water.file.write_at(b"torn", (number % 2) * SLOT_STRIDE + 30).unwrap();
+        assert_eq!(open(&path, false).unwrap().mark(), mark_at(4));
+        high_water.file.write_at(b"torn", ((number + 1) % 2) * SLOT_STRIDE + 30).unwrap();
         assert!(open(&path, false).unwrap_err().is_damage());
     }
 
     #[test]
-    fn a_missing_witness_is_damage_once_there_was_one() {
+    fn missing_file_is_damage() {
         let dir = tempfile::tempdir().unwrap();
         assert!(open(&dir.path().join("witness"), false).unwrap_err().is_damage());
     }

@@ -1,15 +1,14 @@
-//! Whose directory this is: one cluster, one node id, one process at a time.
+//! Binds a data directory to one cluster, one node id, and one process at a time.
 //!
 //! ```text
-//!   vacant ──bind──> founding or joining ──settle──> member ──leave──> vacant
-//!                             │                        │
-//!                             └────── quarantine <─────┘     for ever
+//!   uninitialized ──bind──> founding or joining ──bind──> member ──leave──> uninitialized
+//!                                    │                      │
+//!                                    └──── quarantine <─────┘     permanent
 //! ```
 //!
-//! A node id stands for a promise: what was acknowledged under it is on this disk. A directory that lost something
-//! cannot keep that promise, so damage puts it into quarantine and the node comes back under a new id (DESIGN 8).
-//! `founding` and `joining` are the short time in which a node may begin its log again after a crash; a `member` never
-//! does, so an emptied log is found out.
+//! Raft requires that everything acknowledged under a node id is on that node's disk. A damaged directory cannot
+//! guarantee this, so it is quarantined and the node rejoins under a new id. A node may recreate its log after a crash
+//! only in the short `founding` and `joining` phases, so the loss of a `member`'s log is detected.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -20,51 +19,51 @@ use prost::Message;
 
 use super::Peer;
 use super::error::StoreError;
-use super::seal::{KEY_FILE, Vault, place};
+use super::seal::{KEY_FILE, Keyring, encode_context};
 use crate::state::{ClusterId, NodeId};
 
 const MAGIC: &[u8; 8] = b"pontoonI";
 const VERSION: u32 = 1;
 const LEN_MAX: u64 = 64 * 1024;
-const PROOF: &[u8] = b"this storage key fits";
+const KEY_CHECK: &[u8] = b"this storage key fits";
 
-/// What a log begun leaves behind.
-const BEGUN: [&str; 3] = ["log", "snapshots", "witness"];
-/// What there is of a member, in the order in which it goes.
-const OF_A_MEMBER: [&str; 7] =
+/// The files that exist once a log has been created.
+const LOG_FILES: [&str; 3] = ["log", "snapshots", "witness"];
+/// All files of a member, in deletion order.
+const MEMBER_FILES: [&str; 7] =
     ["log", "snapshots", "witness", DIVERGED, "identity", "credentials", "joining"];
-/// Stands while a directory is being emptied.
+/// Exists while the directory is being emptied.
 const LEFT: &str = "left";
 /// Exists while the log belongs to a history that the cluster has lost.
 const DIVERGED: &str = "diverged";
 
-/// Who this node is.
+/// The identity of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub node: NodeId,
-    /// How it introduced itself when it joined.
+    /// The name and address with which the node joined.
     pub me: Peer,
     pub phase: Phase,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Its first entry may not be on disk yet.
+    /// Creating a cluster; the first entry may not be on disk yet.
     Founding,
-    /// Taken in by a cluster; nothing was acknowledged yet.
+    /// Admitted by a cluster, but has not acknowledged any entry yet.
     Joining,
-    /// Its log has been begun.
+    /// The log has been created.
     Member,
 }
 
-/// A directory that this process holds.
+/// A data directory that this process has locked.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     key_file: PathBuf,
-    /// Held by the descriptor; the kernel lets go of it with the process, however that ends.
+    /// The kernel releases the lock when the descriptor closes, however the process ends.
     _lock: File,
 }
 
@@ -78,7 +77,7 @@ struct IdentityMessage {
     node: u64,
     #[prost(bool, tag = "4")]
     member: bool,
-    /// `PROOF` sealed with the storage key: tells a wrong key from damage.
+    /// `KEY_CHECK` sealed with the storage key, to distinguish a wrong key from damage.
     #[prost(bytes = "vec", tag = "5")]
     proof: Vec<u8>,
     #[prost(string, tag = "6")]
@@ -90,13 +89,13 @@ struct IdentityMessage {
 }
 
 impl DataDir {
-    /// Takes `path` for this process, making it when it does not exist. A quarantined directory is refused.
-    pub fn take(path: &Path, key_file: Option<&Path>) -> Result<DataDir, StoreError> {
+    /// Locks `path` for this process, creating it if necessary. Fails if the directory is quarantined.
+    pub fn acquire(path: &Path, key_file: Option<&Path>) -> Result<DataDir, StoreError> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(StoreError::io("make the directory", path))?;
+            .map_err(StoreError::io("create the directory", path))?;
         let lock = lock(path)?;
         let key_file = key_file.map_or_else(|| path.join(KEY_FILE), Path::to_owned);
         let dir = DataDir { path: path.to_owned(), key_file, _lock: lock };
@@ -120,22 +119,25 @@ impl DataDir {
         self.path.join(name)
     }
 
-    /// The identity and the key, or `None` when no cluster has this node yet.
-    pub fn identity(&self) -> Result<Option<(Identity, Vault)>, StoreError> {
+    /// Returns the identity and the keyring, or `None` if the node is uninitialized.
+    pub fn identity(&self) -> Result<Option<(Identity, Keyring)>, StoreError> {
         let file = self.file("identity");
-        let octets = match read_limited(&file) {
-            Ok(octets) => octets,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.vacant().map(|()| None),
+        let bytes = match read_limited(&file) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return self.check_uninitialized().map(|()| None);
+            }
             Err(error) => return Err(StoreError::io("read", file)(error)),
         };
-        let message = self.unframe(&file, &octets)?;
-        let vault = Vault::open(&self.key_file, false, &self.path)?;
-        let proven = vault.open_sealed(&proof_place(&message.cluster, message.node), &message.proof);
-        if proven.is_err() {
-            return Err(StoreError::WrongKey { key_file: vault.file().to_owned(), dir: self.path.clone() });
+        let message = self.unframe(&file, &bytes)?;
+        let keyring = Keyring::open(&self.key_file, false, &self.path)?;
+        let key_check =
+            keyring.open_sealed(&key_check_context(&message.cluster, message.node), &message.proof);
+        if key_check.is_err() {
+            return Err(StoreError::WrongKey { key_file: keyring.file().to_owned(), dir: self.path.clone() });
         }
         let cluster = <[u8; 16]>::try_from(message.cluster.as_slice())
-            .map_err(|_| StoreError::damaged(&self.path, "the identity names no cluster"))?;
+            .map_err(|_| StoreError::damaged(&self.path, "the identity has an invalid cluster id"))?;
         let phase = match (message.member, message.joining) {
             (true, _) => Phase::Member,
             (false, true) => Phase::Joining,
@@ -148,13 +150,13 @@ impl DataDir {
             me: Peer { name: message.name, address: message.address },
             phase,
         };
-        Ok(Some((identity, vault)))
+        Ok(Some((identity, keyring)))
     }
 
-    /// Binds a vacant directory to a cluster and a node id, or writes the phase anew.
-    pub fn bind(&self, identity: &Identity) -> Result<Vault, StoreError> {
-        let vault = Vault::open(&self.key_file, identity.phase != Phase::Member, &self.path)?;
-        let proof = vault.seal(&proof_place(&identity.cluster.0, identity.node.0), PROOF);
+    /// Binds an uninitialized directory to a cluster and a node id, or updates the phase.
+    pub fn bind(&self, identity: &Identity) -> Result<Keyring, StoreError> {
+        let keyring = Keyring::open(&self.key_file, identity.phase != Phase::Member, &self.path)?;
+        let proof = keyring.seal(&key_check_context(&identity.cluster.0, identity.node.0), KEY_CHECK);
         let message = IdentityMessage {
             cluster: identity.cluster.0.to_vec(),
             cluster_name: identity.cluster_name.clone(),
@@ -166,48 +168,49 @@ impl DataDir {
             joining: identity.phase == Phase::Joining,
         };
         let body = message.encode_to_vec();
-        let mut octets = MAGIC.to_vec();
-        octets.extend_from_slice(&VERSION.to_be_bytes());
-        octets.extend_from_slice(&crc32c::crc32c(&body).to_be_bytes());
-        octets.extend_from_slice(&body);
-        write_whole(&self.file("identity"), &octets)?;
-        Ok(vault)
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend_from_slice(&VERSION.to_be_bytes());
+        bytes.extend_from_slice(&crc32c::crc32c(&body).to_be_bytes());
+        bytes.extend_from_slice(&body);
+        write_atomically(&self.file("identity"), &bytes)?;
+        Ok(keyring)
     }
 
-    /// The key of a directory that no cluster has yet; made now when there is none.
-    pub fn vault(&self) -> Result<Vault, StoreError> {
-        Vault::open(&self.key_file, true, &self.path)
+    /// Returns the keyring of an uninitialized directory, creating the key file if necessary.
+    pub fn keyring(&self) -> Result<Keyring, StoreError> {
+        Keyring::open(&self.key_file, true, &self.path)
     }
 
-    /// Whether the storage key is in this directory, and so this node's own to replace.
+    /// Returns whether the storage key is in this directory, in which case the node may rotate it.
     pub fn has_own_key(&self) -> bool {
         self.key_file == self.path.join(KEY_FILE)
     }
 
-    /// The node has left its cluster: nothing of it stays but the storage key. The id is never used again, so there
-    /// is no promise left to keep. A crash in between is finished at the next start.
+    /// Deletes all member data except the storage key after the node has left its cluster. This is safe because the
+    /// node id is never reused. The next start completes an interrupted deletion.
     pub fn leave(&self) -> Result<(), StoreError> {
-        write_whole(&self.file(LEFT), b"")?;
+        write_atomically(&self.file(LEFT), b"")?;
         self.finish_leaving()
     }
 
-    /// Has the next start delete the log and the snapshots, which conflict with the cluster's.
-    pub fn condemn_log(&self) -> Result<(), StoreError> {
-        write_whole(&self.file(DIVERGED), b"")
+    /// Marks the log and the snapshots, which conflict with the cluster's, for deletion at the next start.
+    pub fn mark_diverged(&self) -> Result<(), StoreError> {
+        write_atomically(&self.file(DIVERGED), b"")
     }
 
-    /// Deletes a condemned log, so that the node begins an empty one as a joining node does. True if there was one.
-    pub fn discard_condemned_log(&self, identity: &mut Identity) -> Result<bool, StoreError> {
+    /// Deletes a log marked as diverged, so that the node starts an empty one like a joining node. Returns whether
+    /// there was one.
+    pub fn discard_diverged_log(&self, identity: &mut Identity) -> Result<bool, StoreError> {
         if !self.file(DIVERGED).exists() {
             return Ok(false);
         }
         identity.phase = Phase::Joining;
         self.bind(identity)?;
-        self.remove_all(&BEGUN, DIVERGED).map(|()| true)
+        self.remove_all(&LOG_FILES, DIVERGED).map(|()| true)
     }
 
     fn finish_leaving(&self) -> Result<(), StoreError> {
-        self.remove_all(&OF_A_MEMBER, LEFT)
+        self.remove_all(&MEMBER_FILES, LEFT)
     }
 
     /// Removes `names`, and then the file `marker`, which makes the next start finish an interrupted removal.
@@ -228,34 +231,36 @@ impl DataDir {
         sync_dir(&self.path)
     }
 
-    /// Marks the directory as never to be used again, and gives back the error to end with. What is in it stays as it
-    /// is, for whoever wants to find out what happened.
+    /// Quarantines the directory if `error` is damage, and returns `error`. The contents are kept for diagnosis.
     pub fn quarantine(&self, error: StoreError) -> StoreError {
         let StoreError::Damaged { what, .. } = &error else { return error };
-        tracing::error!(dir = %self.path.display(), %what, "damage found; the directory goes into quarantine");
-        if let Err(marking) = write_whole(&self.file("quarantine"), format!("{what}\n").as_bytes()) {
-            tracing::error!(%marking, "cannot mark the quarantine");
+        tracing::error!(dir = %self.path.display(), %what, "damage detected; quarantining the data directory");
+        if let Err(marking) = write_atomically(&self.file("quarantine"), format!("{what}\n").as_bytes()) {
+            tracing::error!(%marking, "cannot write the quarantine marker");
         }
         error
     }
 
     /// Refuses a directory that has a log or snapshots but no identity.
-    fn vacant(&self) -> Result<(), StoreError> {
-        for leftover in BEGUN {
+    fn check_uninitialized(&self) -> Result<(), StoreError> {
+        for leftover in LOG_FILES {
             if self.file(leftover).exists() {
-                return Err(StoreError::damaged(&self.path, format!("there is {leftover} but no identity")));
+                return Err(StoreError::damaged(
+                    &self.path,
+                    format!("{leftover} exists but the identity file is missing"),
+                ));
             }
         }
         Ok(())
     }
 
-    fn unframe(&self, file: &Path, octets: &[u8]) -> Result<IdentityMessage, StoreError> {
+    fn unframe(&self, file: &Path, bytes: &[u8]) -> Result<IdentityMessage, StoreError> {
         let damaged = |what: &str| StoreError::damaged(&self.path, format!("the identity {what}"));
-        let (magic, rest) = octets.split_first_chunk::<8>().ok_or_else(|| damaged("is too short"))?;
+        let (magic, rest) = bytes.split_first_chunk::<8>().ok_or_else(|| damaged("is too short"))?;
         let (version, rest) = rest.split_first_chunk::<4>().ok_or_else(|| damaged("is too short"))?;
         let (checksum, body) = rest.split_first_chunk::<4>().ok_or_else(|| damaged("is too short"))?;
         if magic != MAGIC {
-            return Err(damaged("is something else"));
+            return Err(damaged("has a wrong magic number"));
         }
         let version = u32::from_be_bytes(*version);
         if version != VERSION {
@@ -264,16 +269,16 @@ impl DataDir {
         if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
             return Err(damaged("has a wrong checksum"));
         }
-        IdentityMessage::decode(body).map_err(|_| damaged("is no message"))
+        IdentityMessage::decode(body).map_err(|_| damaged("is malformed"))
     }
 }
 
-/// Writes `file` whole or not at all: beside it, synced, renamed, directory synced.
-pub(crate) fn write_whole(file: &Path, octets: &[u8]) -> Result<(), StoreError> {
+/// Writes `file` atomically: writes and syncs a temporary file, renames it, and syncs the directory.
+pub(crate) fn write_atomically(file: &Path, bytes: &[u8]) -> Result<(), StoreError> {
     let unfinished = file.with_extension("tmp");
     let written = (|| {
         let mut out = File::create(&unfinished)?;
-        out.write_all(octets)?;
+        out.write_all(bytes)?;
         out.sync_all()?;
         fs::rename(&unfinished, file)
     })();
@@ -281,7 +286,7 @@ pub(crate) fn write_whole(file: &Path, octets: &[u8]) -> Result<(), StoreError> 
     sync_dir(file.parent().unwrap_or(Path::new(".")))
 }
 
-/// Makes names in `dir` durable.
+/// Makes the directory entries of `dir` durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::io("sync the directory", dir))
 }
@@ -297,7 +302,7 @@ fn lock(path: &Path) -> Result<File, StoreError> {
         .map_err(StoreError::io("open", &name))?;
     match file.try_lock() {
         Ok(()) => {
-            // For people only: the lock is the kernel's.
+            // The PID is informational; the kernel enforces the lock.
             let noted = file
                 .set_len(0)
                 .and_then(|()| file.rewind())
@@ -316,13 +321,13 @@ fn lock(path: &Path) -> Result<File, StoreError> {
 }
 
 fn read_limited(file: &Path) -> io::Result<Vec<u8>> {
-    let mut octets = Vec::new();
-    File::open(file)?.take(LEN_MAX).read_to_end(&mut octets)?;
-    Ok(octets)
+    let mut bytes = Vec::new();
+    File::open(file)?.take(LEN_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
-fn proof_place(cluster: &[u8], node: u64) -> Vec<u8> {
-    place(&[b"pontoon identity", cluster, &node.to_be_bytes()])
+fn key_check_context(cluster: &[u8], node: u64) -> Vec<u8> {
+    encode_context(&[b"pontoon identity", cluster, &node.to_be_bytes()])
 }
 
 #[cfg(test)]
@@ -342,95 +347,95 @@ mod tests {
     #[test]
     fn a_directory_is_held_by_one_process() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        let second = DataDir::take(dir.path(), None).unwrap_err();
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let second = DataDir::acquire(dir.path(), None).unwrap_err();
         let StoreError::InUse { holder, .. } = &second else { panic!("{second}") };
         assert_eq!(holder, &format!("process {}", std::process::id()));
-        drop(held);
-        DataDir::take(dir.path(), None).unwrap();
+        drop(data_dir);
+        DataDir::acquire(dir.path(), None).unwrap();
     }
 
     #[test]
-    fn the_identity_comes_back_as_it_was_bound() {
+    fn identity_round_trips() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        assert!(held.identity().unwrap().is_none());
-        held.bind(&identity()).unwrap();
-        assert_eq!(held.identity().unwrap().unwrap().0, identity());
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        assert!(data_dir.identity().unwrap().is_none());
+        data_dir.bind(&identity()).unwrap();
+        assert_eq!(data_dir.identity().unwrap().unwrap().0, identity());
         let settled = Identity { phase: Phase::Member, ..identity() };
-        held.bind(&settled).unwrap();
-        assert_eq!(held.identity().unwrap().unwrap().0, settled);
+        data_dir.bind(&settled).unwrap();
+        assert_eq!(data_dir.identity().unwrap().unwrap().0, settled);
     }
 
     #[test]
-    fn every_flipped_bit_of_the_identity_is_noticed() {
+    fn identity_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        held.bind(&identity()).unwrap();
-        let file = held.file("identity");
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        data_dir.bind(&identity()).unwrap();
+        let file = data_dir.file("identity");
         let good = fs::read(&file).unwrap();
         for bit in 0..good.len() * 8 {
-            let mut octets = good.clone();
-            octets[bit / 8] ^= 1 << (bit % 8);
-            fs::write(&file, octets).unwrap();
-            held.identity().expect_err("a flipped bit");
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&file, bytes).unwrap();
+            data_dir.identity().expect_err("a flipped bit");
         }
         for len in 0..good.len() {
             fs::write(&file, &good[..len]).unwrap();
-            held.identity().expect_err("a shorter file");
+            data_dir.identity().expect_err("a shorter file");
         }
     }
 
     #[test]
-    fn another_key_is_told_from_damage_and_a_lost_key_is_never_replaced() {
+    fn wrong_key_is_not_damage_and_missing_key_is_not_recreated() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        held.bind(&identity()).unwrap();
-        let key = held.file(KEY_FILE);
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        data_dir.bind(&identity()).unwrap();
+        let key = data_dir.file(KEY_FILE);
         fs::remove_file(&key).unwrap();
-        let missing = held.identity().unwrap_err();
+        let missing = data_dir.identity().unwrap_err();
         assert!(matches!(missing, StoreError::KeyMissing { .. }), "{missing}");
-        Vault::open(&key, true, dir.path()).unwrap();
-        let other = held.identity().unwrap_err();
+        Keyring::open(&key, true, dir.path()).unwrap();
+        let other = data_dir.identity().unwrap_err();
         assert!(matches!(other, StoreError::WrongKey { .. }), "{other}");
         assert!(!other.is_damage());
     }
 
     #[test]
-    fn quarantine_lasts() {
+    fn quarantine_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        held.bind(&identity()).unwrap();
-        held.quarantine(StoreError::damaged(dir.path(), "entry 7 is gone"));
-        drop(held);
-        let refused = DataDir::take(dir.path(), None).unwrap_err();
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        data_dir.bind(&identity()).unwrap();
+        data_dir.quarantine(StoreError::damaged(dir.path(), "entry 7 is gone"));
+        drop(data_dir);
+        let refused = DataDir::acquire(dir.path(), None).unwrap_err();
         assert!(refused.to_string().contains("entry 7 is gone"), "{refused}");
         assert!(refused.remedy().contains("new id"), "{}", refused.remedy());
     }
 
     #[test]
-    fn who_has_left_may_join_again() {
+    fn leave_resets_directory_even_if_interrupted() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        held.bind(&Identity { phase: Phase::Joining, ..identity() }).unwrap();
-        assert_eq!(held.identity().unwrap().unwrap().0.phase, Phase::Joining);
-        fs::create_dir(held.file("log")).unwrap();
-        fs::write(held.file("log").join("db"), b"entries").unwrap();
-        held.leave().unwrap();
-        assert!(held.identity().unwrap().is_none());
-        // Cut off in the middle: the identity is gone and the log is not.
-        fs::create_dir(held.file("log")).unwrap();
-        fs::write(held.file(LEFT), b"").unwrap();
-        drop(held);
-        let held = DataDir::take(dir.path(), None).unwrap();
-        assert!(held.identity().unwrap().is_none() && !held.file(LEFT).exists());
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        data_dir.bind(&Identity { phase: Phase::Joining, ..identity() }).unwrap();
+        assert_eq!(data_dir.identity().unwrap().unwrap().0.phase, Phase::Joining);
+        fs::create_dir(data_dir.file("log")).unwrap();
+        fs::write(data_dir.file("log").join("db"), b"entries").unwrap();
+        data_dir.leave().unwrap();
+        assert!(data_dir.identity().unwrap().is_none());
+        // Simulate an interrupted leave: the identity is deleted but the log is not.
+        fs::create_dir(data_dir.file("log")).unwrap();
+        fs::write(data_dir.file(LEFT), b"").unwrap();
+        drop(data_dir);
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        assert!(data_dir.identity().unwrap().is_none() && !data_dir.file(LEFT).exists());
     }
 
     #[test]
     fn a_log_without_an_identity_is_damage() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        fs::create_dir(held.file("log")).unwrap();
-        assert!(held.identity().unwrap_err().is_damage());
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        fs::create_dir(data_dir.file("log")).unwrap();
+        assert!(data_dir.identity().unwrap_err().is_damage());
     }
 }

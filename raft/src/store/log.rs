@@ -1,13 +1,13 @@
 //! `DiskLog`: the log of one node on disk, in either engine.
 //!
 //! ```text
-//!   append, vote, truncate, purge ─┬─> Tail      in memory: readable at once
+//!   append, vote, truncate, purge ─┬─> Tail      in memory: readable immediately
 //!                                  └─> Writer ─> engine ─> stable storage ─> done
-//!   read <── Tail, and what it has not <── engine
+//!   read <── Tail, or for older entries <── engine
 //! ```
 //!
-//! Nothing of a log is used before all of it was read once, and before it was held against what was acknowledged from
-//! it: a log that proves shorter is damage, however whole it looks.
+//! Before a log is used, it is read in full and checked against the high-water mark. A log that ends before the last
+//! acknowledged entry is damaged, even if it is internally consistent.
 
 use std::fs;
 use std::ops::Range;
@@ -17,85 +17,85 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use super::disk::{Disk, RealDisk};
-use super::engine::{Engine, Opened, Reader};
+use super::engine::{Engine, EngineReader, Opened};
 use super::error::StoreError;
-use super::high_water::{Claim, Witness};
+use super::high_water::{HighWaterFile, HighWaterMark};
 use super::identity::{DataDir, Identity, Phase};
 use super::record::Sealer;
-use super::seal::Vault;
+use super::seal::Keyring;
 use super::tail::Tail;
 use super::writer::{Op, Writer};
-use super::{Bounds, Done, Entry, LogEngine, LogId, LogStore, Vote, sled, wal};
+use super::{Bounds, Completion, Entry, LogEngine, LogId, LogStore, Vote, sled, wal};
 use crate::metrics::Timings;
 
-/// Tells what stopped a log, also when the log itself is gone. The default is of one that does not stop.
+/// A handle to the error that stopped a log; it outlives the log. The default value never reports an error.
 #[derive(Clone, Debug, Default)]
-pub struct Obituary(Arc<Mutex<Tail>>);
+pub struct StopReason(Arc<Mutex<Tail>>);
 
-impl Obituary {
+impl StopReason {
     pub fn cause(&self) -> Option<StoreError> {
         lock(&self.0).failed.as_deref().cloned()
     }
 }
 
-/// See the module.
+/// A `LogStore` on disk; see the module documentation.
 #[derive(Debug)]
 pub struct DiskLog {
     tail: Arc<Mutex<Tail>>,
-    reader: Arc<dyn Reader>,
+    reader: Arc<dyn EngineReader>,
     dir: PathBuf,
-    /// Taken at the end: the writer stops when the queue is closed.
+    /// Taken on drop: closing the queue stops the writer.
     queue: Mutex<Option<Sender<Op>>>,
     writer: Option<JoinHandle<()>>,
 }
 
 impl DiskLog {
-    /// Opens and verifies the log of `identity`, or begins one in `engine` when it has none yet. Damage has to be
-    /// answered with `DataDir::quarantine`.
+    /// Opens and verifies the log of `identity`, or creates one in `engine` if there is none yet. The caller must
+    /// handle damage with `DataDir::quarantine`.
     pub fn open(
         dir: &DataDir,
         identity: &Identity,
-        vault: Arc<Vault>,
+        keyring: Arc<Keyring>,
         timings: Arc<Timings>,
         engine: Engine,
     ) -> Result<DiskLog, StoreError> {
-        DiskLog::open_on(Arc::new(RealDisk), dir, identity, vault, timings, engine)
+        DiskLog::open_on(Arc::new(RealDisk), dir, identity, keyring, timings, engine)
     }
 
-    /// The same with the write-ahead log and the witness on another disk. sled knows the operating system's only.
+    /// Like `open`, with the write-ahead log and the high-water mark on `disk`. sled always uses the real file system.
     pub fn open_on(
         disk: Arc<dyn Disk>,
         dir: &DataDir,
         identity: &Identity,
-        vault: Arc<Vault>,
+        keyring: Arc<Keyring>,
         timings: Arc<Timings>,
         engine: Engine,
     ) -> Result<DiskLog, StoreError> {
-        let beginning = identity.phase != Phase::Member;
+        let may_create = identity.phase != Phase::Member;
         let folder = dir.file("log");
-        let begun = Engine::of(&*disk, &folder)?;
-        if begun.is_none() && !beginning {
-            return Err(StoreError::damaged(dir.path(), "the log is gone"));
+        let existing = Engine::detect(&*disk, &folder)?;
+        if existing.is_none() && !may_create {
+            return Err(StoreError::damaged(dir.path(), "the log is missing"));
         }
-        fs::create_dir_all(&folder).map_err(StoreError::io("make the directory", &folder))?;
-        let witness = Witness::open(&*disk, &dir.file("witness"), beginning, dir.path())?;
-        let sealer = Arc::new(Sealer { vault, cluster: identity.cluster, node: identity.node });
-        let mut opened = match begun.unwrap_or(engine) {
-            Engine::Wal => wal::open(disk.clone(), dir.path(), beginning, sealer, timings)?,
-            Engine::Sled => sled::open(dir.path(), beginning, sealer, timings)?,
+        fs::create_dir_all(&folder).map_err(StoreError::io("create the directory", &folder))?;
+        let high_water = HighWaterFile::open(&*disk, &dir.file("witness"), may_create, dir.path())?;
+        let sealer = Arc::new(Sealer { keyring, cluster: identity.cluster, node: identity.node });
+        let mut opened = match existing.unwrap_or(engine) {
+            Engine::Wal => wal::open(disk.clone(), dir.path(), may_create, sealer, timings)?,
+            Engine::Sled => sled::open(dir.path(), may_create, sealer, timings)?,
         };
-        check_promises(dir.path(), &opened, witness.claim())?;
-        opened.keeper.settle()?;
+        check_high_water(dir.path(), &opened, high_water.mark())?;
+        opened.engine_writer.finish_recovery()?;
         disk.sync_dir(dir.path()).map_err(StoreError::io("sync the directory", dir.path()))?;
 
-        let Opened { bounds, first, keeper, reader } = opened;
+        let Opened { bounds, first, engine_writer, reader } = opened;
         let tail = Arc::new(Mutex::new(Tail::new(bounds, first)));
         let (queue, ops) = mpsc::channel();
-        let writer = Writer::new(keeper, bounds, witness, tail.clone(), ops);
+        let writer = Writer::new(engine_writer, bounds, high_water, tail.clone(), ops);
         let writer = thread::Builder::new()
             .name("log-writer".into())
             .spawn(move || writer.run())
-            .map_err(StoreError::io("start the writer of", &folder))?;
+            .map_err(StoreError::io("start the writer for", &folder))?;
         let dir = dir.path().to_owned();
         Ok(DiskLog { tail, reader, dir, queue: Mutex::new(Some(queue)), writer: Some(writer) })
     }
@@ -104,7 +104,7 @@ impl DiskLog {
         lock(&self.tail)
     }
 
-    /// Enters an operation into the tail and the queue, in one order for both.
+    /// Applies an operation to the tail and queues it for the writer, under one lock so that both see the same order.
     fn enqueue(&self, op: Op, change: impl FnOnce(&mut Tail)) {
         let mut tail = self.tail();
         if let Err(error) = tail.check() {
@@ -126,31 +126,31 @@ impl DiskLog {
     }
 }
 
-/// What was acknowledged or known to be committed must be there.
-fn check_promises(dir: &Path, log: &Opened, claim: Claim) -> Result<(), StoreError> {
+/// Checks that the log contains everything that was acknowledged or known to be committed.
+fn check_high_water(dir: &Path, log: &Opened, mark: HighWaterMark) -> Result<(), StoreError> {
     let damaged = |what: String| Err(StoreError::damaged(dir, what));
     let Bounds { purged, last, vote, committed } = log.bounds;
     let ends_before = |id: LogId| last.is_none_or(|last| last.index < id.index);
-    if let Some(claimed) = claim.last.filter(|id| ends_before(*id)) {
+    if let Some(acknowledged) = mark.last.filter(|id| ends_before(*id)) {
         let end = last.map_or("it is empty".into(), |last| format!("it ends with entry {last}"));
-        return damaged(format!("the log was acknowledged up to entry {claimed}, and {end}"));
+        return damaged(format!("the log was acknowledged up to entry {acknowledged}, but {end}"));
     }
-    if vote < claim.vote {
-        return damaged("the log holds an older vote than the one given".into());
+    if vote < mark.vote {
+        return damaged("the log holds an older vote than the last one granted".into());
     }
     if committed.is_some_and(ends_before) {
-        return damaged("more is committed than the log holds".into());
+        return damaged("the committed index is beyond the end of the log".into());
     }
-    for promised in [claim.last, committed].into_iter().flatten() {
-        if purged.is_some_and(|purged| promised.index <= purged.index) {
+    for required in [mark.last, committed].into_iter().flatten() {
+        if purged.is_some_and(|purged| required.index <= purged.index) {
             continue;
         }
-        match log.reader.read(promised.index..promised.index + 1)?.first() {
-            Some(entry) if entry.id == promised => {}
+        match log.reader.read(required.index..required.index + 1)?.first() {
+            Some(entry) if entry.id == required => {}
             Some(entry) => {
-                return damaged(format!("entry {} stands where {promised} was acknowledged", entry.id));
+                return damaged(format!("found entry {} where {required} was acknowledged", entry.id));
             }
-            None => return damaged(format!("entry {promised} is missing")),
+            None => return damaged(format!("entry {required} is missing")),
         }
     }
     Ok(())
@@ -168,42 +168,42 @@ impl LogStore for DiskLog {
             tail.find(range)
         };
         if found.on_disk.is_empty() {
-            return Ok(found.here);
+            return Ok(found.in_memory);
         }
         let read = self.reader.read(found.on_disk.clone());
-        // The ends may have moved while the disk was read: what has gone since is no damage.
-        let still = self.tail().find(found.on_disk.start..found.on_disk.end + found.here.len() as u64);
-        let start = if still.on_disk.is_empty() && still.here.is_empty() {
+        // A concurrent purge or truncation may have removed entries; that is not damage.
+        let still = self.tail().find(found.on_disk.start..found.on_disk.end + found.in_memory.len() as u64);
+        let start = if still.on_disk.is_empty() && still.in_memory.is_empty() {
             return Ok(Vec::new());
         } else if still.on_disk.is_empty() {
-            still.here[0].id.index
+            still.in_memory[0].id.index
         } else {
             still.on_disk.start
         };
-        let end = still.here.last().map_or(still.on_disk.end, |entry| entry.id.index + 1);
-        let moved = start != found.on_disk.start || end != found.on_disk.end + found.here.len() as u64;
+        let end = still.in_memory.last().map_or(still.on_disk.end, |entry| entry.id.index + 1);
+        let moved = start != found.on_disk.start || end != found.on_disk.end + found.in_memory.len() as u64;
         let mut entries = match read {
             Ok(entries) => entries,
             Err(_) if moved => return self.read(start..end),
             Err(error) => return Err(error),
         };
-        entries.extend(found.here);
+        entries.extend(found.in_memory);
         entries.retain(|entry| (start..end).contains(&entry.id.index));
-        let whole = entries.iter().map(|entry| entry.id.index).eq(start..end);
-        if !whole {
+        let complete = entries.iter().map(|entry| entry.id.index).eq(start..end);
+        if !complete {
             return Err(StoreError::damaged(&self.dir, format!("entries are missing in {start}..{end}")));
         }
         Ok(entries)
     }
 
-    fn append(&self, entries: Vec<Entry>, done: Done) {
+    fn append(&self, entries: Vec<Entry>, done: Completion) {
         let kept = entries.clone();
         self.enqueue(Op::Append { entries, done }, |tail| {
             kept.into_iter().for_each(|entry| tail.push(entry))
         });
     }
 
-    fn save_vote(&self, vote: Vote, done: Done) {
+    fn save_vote(&self, vote: Vote, done: Completion) {
         self.enqueue(Op::Vote { vote, done }, |tail| tail.bounds.vote = Some(vote));
     }
 
@@ -211,29 +211,29 @@ impl LogStore for DiskLog {
         self.enqueue(Op::Committed(committed), |tail| tail.bounds.committed = committed);
     }
 
-    fn truncate(&self, after: Option<LogId>, done: Done) {
-        // What is committed stays (Raft's leader completeness): to stop is better than to lose it.
+    fn truncate(&self, after: Option<LogId>, done: Completion) {
+        // Committed entries must never be removed (Raft's leader completeness), so stop instead.
         let committed = self.bounds().committed;
         if after.map(|id| id.index) < committed.map(|id| id.index) {
-            let why = format!("it was told to truncate behind {after:?}, and {committed:?} is committed");
+            let why = format!("cannot truncate after {after:?} because {committed:?} is committed");
             let error = StoreError::Engine { doing: "truncate the log", why };
-            tracing::error!(%error, "the log store stops");
+            tracing::error!(%error, "stopping the log store");
             self.tail().failed = Some(Arc::new(error.clone()));
             return done(Err(error));
         }
         self.enqueue(Op::Truncate { after, done }, |tail| tail.truncate(after));
     }
 
-    fn purge(&self, upto: LogId, done: Done) {
+    fn purge(&self, upto: LogId, done: Completion) {
         self.enqueue(Op::Purge { upto, done }, |tail| tail.purge(upto));
     }
 
-    fn obituary(&self) -> Obituary {
-        Obituary(self.tail.clone())
+    fn stop_reason(&self) -> StopReason {
+        StopReason(self.tail.clone())
     }
 
-    fn disk_octets(&self) -> Option<u64> {
-        self.reader.octets().ok()
+    fn disk_bytes(&self) -> Option<u64> {
+        self.reader.disk_bytes().ok()
     }
 }
 
@@ -242,26 +242,26 @@ impl LogEngine for Engine {
         &self,
         dir: &DataDir,
         identity: &Identity,
-        vault: Arc<Vault>,
+        keyring: Arc<Keyring>,
         timings: Arc<Timings>,
     ) -> Result<Arc<dyn LogStore>, StoreError> {
-        Ok(Arc::new(DiskLog::open(dir, identity, vault, timings, *self)?))
+        Ok(Arc::new(DiskLog::open(dir, identity, keyring, timings, *self)?))
     }
 }
 
 impl Drop for DiskLog {
-    /// Waits until all that was asked for is on disk.
+    /// Waits until all queued operations are on disk.
     fn drop(&mut self) {
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
         if let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
-            tracing::error!("the writer of the log panicked");
+            tracing::error!("the log writer panicked");
         }
     }
 }
 
-/// The data behind a poisoned lock is a plain value that a panicking thread cannot have left half-changed.
+/// Locks the tail, ignoring poisoning: a panicking thread cannot leave it partly updated.
 pub(super) fn lock(tail: &Mutex<Tail>) -> MutexGuard<'_, Tail> {
     tail.lock().unwrap_or_else(PoisonError::into_inner)
 }

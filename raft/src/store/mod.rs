@@ -1,23 +1,23 @@
-//! What a node keeps on disk, and the meaning of a Raft log.
+//! A node's on-disk state, and the interface of the Raft log.
 //!
 //! ```text
 //!   data_dir/
 //!     lock          held while a process uses the directory
-//!     identity      cluster id, node id, and a proof of the storage key            identity
-//!     storage.key   seals everything below; mode 0600; may live elsewhere          seal
+//!     identity      cluster id, node id, and a check value for the storage key     identity
+//!     storage.key   seals everything below; mode 0600; may be stored elsewhere     seal
 //!     credentials   the node's key and certificates, sealed                        credentials
-//!     joining       the key that a vacant node asks to be taken in with            credentials
-//!     log/          the Raft log, votes and marks                                  log, in wal or sled
-//!     witness       how far the log was acknowledged, told apart from the log      witness
+//!     joining       the key that an uninitialized node uses to join                credentials
+//!     log/          the Raft log, with the vote and the committed id               log, in wal or sled
+//!     witness       high-water mark of acknowledged writes, outside the log        high_water
 //!     snapshots/    the replicated state as of one log id, one file each           snapshot
-//!     left          there only while a member that has left is being cleared away  identity
-//!     diverged      there only until a log of a lost history has been deleted      identity
-//!     quarantine    there only after damage: why nothing here may be used again    identity
+//!     left          exists while the data of a departed member is being deleted    identity
+//!     diverged      exists until the log of a lost history has been deleted        identity
+//!     quarantine    exists after damage: why the directory must not be used again  identity
 //! ```
 //!
-//! `LogStore` is a trait at Raft's level (append, vote, truncate, purge, read); `DiskLog` keeps it in one of two engines
-//! without a caller knowing (`engine`). Everything is in messages of our own (`codec`), never in openraft's
-//! types: a new openraft does not change what is on disk.
+//! `LogStore` is the interface that Raft needs (append, vote, truncate, purge, read). `DiskLog` implements it on one of
+//! two engines (`engine`). All data is stored in this crate's own messages (`codec`), never in openraft's types, so
+//! upgrading openraft does not change the on-disk format.
 
 pub mod codec;
 pub mod credentials;
@@ -39,7 +39,7 @@ mod writer;
 
 pub use engine::Engine;
 pub use error::StoreError;
-pub use log::{DiskLog, Obituary};
+pub use log::{DiskLog, StopReason};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -51,9 +51,9 @@ use crypto::Secret;
 use crate::metrics::Timings;
 use crate::state::VotersAt;
 use identity::{DataDir, Identity};
-use seal::Vault;
+use seal::Keyring;
 
-/// The place of an entry: who was leader when it was written, and its index.
+/// The id of a log entry: the leader that wrote it, and its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
     pub term: u64,
@@ -63,14 +63,14 @@ pub struct LogId {
 }
 
 impl LogId {
-    /// Of an entry that names the voters: as the replicated state knows it.
+    /// Converts the id of a membership entry to the type that the replicated state uses.
     pub fn voters_at(self) -> VotersAt {
         let LogId { term, node, index } = self;
         VotersAt { term, node, index }
     }
 }
 
-/// For whom this node has voted, or whom it follows (`committed`: a majority has granted it).
+/// The candidate that this node voted for or, if `committed` (granted by a majority), the leader that it follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Vote {
     pub term: u64,
@@ -87,15 +87,15 @@ pub struct Entry {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Payload {
-    /// What a new leader writes first.
+    /// The no-op entry that a new leader writes first.
     Blank,
-    /// An encoded command. It holds keys, so its octets are wiped when the last holder lets go.
+    /// An encoded command. It contains keys, so it is wiped when the last reference is dropped.
     Command(Arc<Secret>),
     /// A change of the voters and learners.
     Members(Members),
 }
 
-/// Who votes and who listens. More than one set of voters: a joint configuration.
+/// The voters and learners. More than one set of voters is a joint configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     pub voters: Vec<BTreeSet<u64>>,
@@ -103,7 +103,7 @@ pub struct Members {
     pub nodes: BTreeMap<u64, Peer>,
 }
 
-/// How to reach a member.
+/// The name and address of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peer {
     pub name: String,
@@ -111,61 +111,62 @@ pub struct Peer {
     pub address: String,
 }
 
-/// What a log store knows without reading entries.
+/// The metadata of a log, available without reading entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
-    /// The last entry that was removed because a snapshot has it.
+    /// The last entry that was removed because a snapshot covers it.
     pub purged: Option<LogId>,
     /// The last entry, or `purged` when there is none.
     pub last: Option<LogId>,
     pub vote: Option<Vote>,
-    /// Known to be committed. On disk it may lag, and never runs ahead of the entries.
+    /// The last entry known to be committed. On disk it may lag, but never exceeds the last entry.
     pub committed: Option<LogId>,
 }
 
-/// Called once, when an operation is on stable storage or has failed for good.
-pub type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+/// A callback that runs once, when an operation is on stable storage or has failed permanently.
+pub type Completion = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// The log of one node.
 ///
-/// Operations take effect for readers when the call returns, and reach the disk in the order of the calls; `done` is
-/// called in that order too. After one error every later operation fails: what the disk holds is then known only
-/// after a restart (an fsync that is tried again may report success for pages that were lost).
+/// Operations are visible to readers when the call returns. They reach the disk, and `done` is called, in call order.
+/// After an error, every later operation fails: the contents of the disk are unknown until a restart, because a retried
+/// fsync may report success for lost pages.
 pub trait LogStore: Send + Sync + 'static {
     fn bounds(&self) -> Bounds;
 
-    /// Entries of `range` that exist, in order and without a hole. Those purged or truncated meanwhile are left out.
+    /// Returns the existing entries of `range`, in order and without gaps. Omits entries that were purged or truncated
+    /// concurrently.
     fn read(&self, range: Range<u64>) -> Result<Vec<Entry>, StoreError>;
 
-    /// Adds entries, the first one right behind the last of the log. Never empty.
-    fn append(&self, entries: Vec<Entry>, done: Done);
+    /// Appends entries, which must be non-empty and directly follow the last entry.
+    fn append(&self, entries: Vec<Entry>, done: Completion);
 
-    fn save_vote(&self, vote: Vote, done: Done);
+    fn save_vote(&self, vote: Vote, done: Completion);
 
-    /// Remembers what is committed. It goes to disk along with a later operation and causes no flush of its own.
+    /// Records the committed id. It is written with a later operation and causes no flush of its own.
     fn save_committed(&self, committed: Option<LogId>);
 
-    /// Removes all entries behind `after`; all of them when `None`.
-    fn truncate(&self, after: Option<LogId>, done: Done);
+    /// Removes all entries after `after`, or all entries if `None`.
+    fn truncate(&self, after: Option<LogId>, done: Completion);
 
-    /// Removes the entries up to and including `upto`, which a snapshot has. `upto` may lie behind the last entry.
-    fn purge(&self, upto: LogId, done: Done);
+    /// Removes the entries up to and including `upto`, which a snapshot covers. `upto` may be beyond the last entry.
+    fn purge(&self, upto: LogId, done: Completion);
 
-    /// Tells what stopped this log, also when it is gone.
-    fn obituary(&self) -> Obituary;
+    /// Returns a handle to the error that stopped this log. The handle outlives the log.
+    fn stop_reason(&self) -> StopReason;
 
-    /// Octets that it takes on disk, where that can be told.
-    fn disk_octets(&self) -> Option<u64>;
+    /// Returns the size of the log on disk in bytes, if known.
+    fn disk_bytes(&self) -> Option<u64>;
 }
 
-/// Opens the log of a node in its directory. A simulation brings one that has no disk.
+/// A factory for a node's log. The simulation provides one without a disk.
 pub trait LogEngine: Send + Sync + 'static {
-    /// Damage has to be answered with `DataDir::quarantine`.
+    /// Opens the log in `dir`. The caller must handle damage with `DataDir::quarantine`.
     fn open(
         &self,
         dir: &DataDir,
         identity: &Identity,
-        vault: Arc<Vault>,
+        keyring: Arc<Keyring>,
         timings: Arc<Timings>,
     ) -> Result<Arc<dyn LogStore>, StoreError>;
 }
@@ -190,7 +191,7 @@ impl fmt::Display for Peer {
 }
 
 impl Entry {
-    /// About how much memory it takes, in octets.
+    /// Returns the approximate memory use of the entry, in bytes.
     pub(crate) fn weight(&self) -> usize {
         const OVERHEAD: usize = 96;
         OVERHEAD

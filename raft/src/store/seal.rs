@@ -1,13 +1,14 @@
-//! Sealing at rest: the storage key, its file, and the places that values are sealed for.
+//! Encryption at rest: the storage key, its file, and the contexts that values are sealed to.
 //!
 //! ```text
-//!   storage.key:   pontoon-storage-key-1 <64 hex digits>      one generation a line; the first one seals,
-//!                  pontoon-storage-key-1 <64 hex digits>      all of them open
+//!   storage.key:   pontoon-storage-key-1 <64 hex digits>      one generation per line; the first seals,
+//!                  pontoon-storage-key-1 <64 hex digits>      all can open
 //! ```
 //!
-//! The file is the only one in `data_dir` with a key in clear (I12). It is made at the first start when nobody put one
-//! there, readable by its owner alone, and gets a new generation now and then (`upkeep`). Each value is sealed for its place
-//! (cluster, node, kind, number), so that a record copied to another place, or from another node's disk, does not open.
+//! This is the only file in `data_dir` with a cleartext key (I12). If it does not exist, the first start creates it,
+//! readable only by its owner. `cluster::maintenance` periodically adds a new generation. Each value is sealed to a
+//! context (cluster, node, kind, number), so a record that is moved or copied from another node's disk cannot be
+//! opened.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -28,37 +29,37 @@ pub const KEY_FILE: &str = "storage.key";
 const MAGIC: &str = "pontoon-storage-key-1";
 const LEN_MAX: u64 = 64 * 1024;
 
-/// How many octets a sealed value is longer than the plain one.
+/// The number of bytes that sealing adds to a value.
 pub const OVERHEAD: usize = sealing::OVERHEAD;
 
-/// The generations of the storage key, and where they came from.
+/// The generations of the storage key, and the file that holds them.
 #[derive(Debug)]
-pub struct Vault {
+pub struct Keyring {
     keys: RwLock<Keys>,
     file: PathBuf,
 }
 
-/// Some generations of the storage key. Never empty; the first one seals, all of them open. Who holds them can go on with a
-/// file that they sealed when the vault has others.
+/// A non-empty set of storage key generations. The first seals; all can open. A holder can keep reading a file sealed
+/// with these keys after the keyring has rotated.
 #[derive(Clone, Debug)]
 pub struct Keys(Arc<[StorageKey]>);
 
-/// Keys that a newer generation has followed, and whether somebody still uses them.
+/// A weak reference to keys from before a rotation, used to check whether they are still in use.
 #[derive(Debug)]
 pub struct Superseded(Weak<[StorageKey]>);
 
-/// A sealed value does not open: other key, other place, or damage.
+/// A sealed value cannot be opened: wrong key, wrong context, or damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a sealed value does not open: {0}")]
-pub struct DoesNotOpen(pub sealing::OpenError);
+#[error("cannot decrypt a sealed value: {0}")]
+pub struct UnsealError(pub sealing::OpenError);
 
-impl Vault {
-    /// Reads the key file. When it does not exist and `may_create` is set, makes one with a fresh key.
-    pub fn open(file: &Path, may_create: bool, dir: &Path) -> Result<Vault, StoreError> {
+impl Keyring {
+    /// Reads the key file. If it does not exist and `may_create` is set, creates it with a new key.
+    pub fn open(file: &Path, may_create: bool, dir: &Path) -> Result<Keyring, StoreError> {
         match fs::metadata(file) {
             Ok(metadata) => {
                 if metadata.permissions().mode() & 0o077 != 0 {
-                    return Err(unusable(file, "may be read by others than its owner"));
+                    return Err(unusable(file, "is accessible to users other than its owner"));
                 }
                 if metadata.len() > LEN_MAX {
                     return Err(unusable(file, "is too long for a key file"));
@@ -74,7 +75,7 @@ impl Vault {
         }
         let text = Secret::from(fs::read(file).map_err(StoreError::io("read", file))?);
         let keys = parse(text.as_bytes()).map_err(|why| unusable(file, why))?;
-        Ok(Vault { keys: RwLock::new(Keys(keys.into())), file: file.to_owned() })
+        Ok(Keyring { keys: RwLock::new(Keys(keys.into())), file: file.to_owned() })
     }
 
     pub fn file(&self) -> &Path {
@@ -85,25 +86,25 @@ impl Vault {
         self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub fn seal(&self, place: &[u8], plain: &[u8]) -> Vec<u8> {
-        self.keys().seal(place, plain)
+    pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
+        self.keys().seal(context, plain)
     }
 
-    pub fn open_sealed(&self, place: &[u8], sealed: &[u8]) -> Result<Secret, DoesNotOpen> {
-        self.keys().open_sealed(place, sealed)
+    pub fn open_sealed(&self, context: &[u8], sealed: &[u8]) -> Result<Secret, UnsealError> {
+        self.keys().open_sealed(context, sealed)
     }
 
-    /// A new generation seals from now on, and is in the file before it does.
+    /// Generates a new key, writes it to the file, and then uses it for sealing.
     //= I12
-    pub fn begin_generation(&self) -> Result<Superseded, StoreError> {
+    pub fn rotate(&self) -> Result<Superseded, StoreError> {
         let old = self.keys();
         let fresh = StorageKey::generate(&mut OsRng);
         self.replace([fresh].into_iter().chain(old.0.iter().cloned()).collect())?;
         Ok(Superseded(Arc::downgrade(&old.0)))
     }
 
-    /// Destroys all generations but the newest: what they have sealed is lost for good.
-    pub fn end_old_generations(&self) -> Result<(), StoreError> {
+    /// Destroys all generations but the newest. Data sealed with them becomes permanently unreadable.
+    pub fn destroy_old_generations(&self) -> Result<(), StoreError> {
         self.replace(self.keys().newest().0)
     }
 
@@ -115,22 +116,22 @@ impl Vault {
 }
 
 impl Keys {
-    pub fn seal(&self, place: &[u8], plain: &[u8]) -> Vec<u8> {
-        self.0[0].seal(place, plain, &mut OsRng)
+    pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
+        self.0[0].seal(context, plain, &mut OsRng)
     }
 
-    pub fn open_sealed(&self, place: &[u8], sealed: &[u8]) -> Result<Secret, DoesNotOpen> {
-        let mut outcome = Err(DoesNotOpen(sealing::OpenError::Format));
+    pub fn open_sealed(&self, context: &[u8], sealed: &[u8]) -> Result<Secret, UnsealError> {
+        let mut outcome = Err(UnsealError(sealing::OpenError::Format));
         for key in &*self.0 {
-            outcome = key.open(place, sealed).map_err(DoesNotOpen);
-            if !matches!(outcome, Err(DoesNotOpen(sealing::OpenError::Key(_)))) {
+            outcome = key.open(context, sealed).map_err(UnsealError);
+            if !matches!(outcome, Err(UnsealError(sealing::OpenError::Key(_)))) {
                 break;
             }
         }
         outcome
     }
 
-    /// The one that seals, alone.
+    /// Returns only the generation that is used for sealing.
     pub fn newest(&self) -> Keys {
         Keys([self.0[0].clone()].into())
     }
@@ -142,17 +143,17 @@ impl Superseded {
     }
 }
 
-/// Octets that name a place: the parts with their lengths, so that no two lists of parts give the same octets.
-pub fn place(parts: &[&[u8]]) -> Vec<u8> {
-    let mut octets = Vec::with_capacity(64);
+/// Encodes a sealing context. Each part is prefixed with its length, so the encoding is unambiguous.
+pub fn encode_context(parts: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(64);
     for part in parts {
-        octets.extend_from_slice(&(part.len() as u32).to_be_bytes());
-        octets.extend_from_slice(part);
+        bytes.extend_from_slice(&(part.len() as u32).to_be_bytes());
+        bytes.extend_from_slice(part);
     }
-    octets
+    bytes
 }
 
-/// Writes the key file, and wipes the one that was there before.
+/// Writes the key file and wipes the previous one.
 fn write(file: &Path, keys: &[StorageKey]) -> Result<(), StoreError> {
     let mut text = String::with_capacity(keys.len() * (MAGIC.len() + 2 + 2 * StorageKey::LEN));
     for key in keys {
@@ -166,7 +167,7 @@ fn write(file: &Path, keys: &[StorageKey]) -> Result<(), StoreError> {
     }
     let text = Secret::from(text.into_bytes());
     let before = OpenOptions::new().write(true).open(file).ok();
-    // Whole or not at all: a crash must not leave half a key under the final name.
+    // Write atomically: a crash must not leave a partial key under the final name.
     let unfinished = file.with_extension("key.tmp");
     let written = (|| {
         let mut out: File =
@@ -180,7 +181,7 @@ fn write(file: &Path, keys: &[StorageKey]) -> Result<(), StoreError> {
     before.map_or(Ok(()), |before| wipe(&before)).map_err(StoreError::io("wipe the old", file))
 }
 
-/// Where the file system writes in place, nothing of it stays in a free block.
+/// Overwrites `file` with zeros, so that no key remains in a free block if the file system writes in place.
 fn wipe(file: &File) -> io::Result<()> {
     let len = file.metadata()?.len().min(LEN_MAX);
     file.write_all_at(&vec![0; len as usize], 0)?;
@@ -196,11 +197,10 @@ fn parse(text: &[u8]) -> Result<Vec<StorageKey>, &'static str> {
             .strip_prefix(MAGIC.as_bytes())
             .and_then(|rest| rest.strip_prefix(b" "))
             .ok_or("does not begin with `pontoon-storage-key-1`")?;
-        let octets =
-            Secret::from(unhex(digits.trim_ascii()).ok_or("has something else than hex digits in it")?);
-        keys.push(StorageKey::from_bytes(octets.as_bytes()).map_err(|_| "has a key of another length")?);
+        let bytes = Secret::from(unhex(digits.trim_ascii()).ok_or("contains invalid hex digits")?);
+        keys.push(StorageKey::from_bytes(bytes.as_bytes()).map_err(|_| "has a key of the wrong length")?);
     }
-    if keys.is_empty() { Err("has no key in it") } else { Ok(keys) }
+    if keys.is_empty() { Err("contains no key") } else { Ok(keys) }
 }
 
 fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
@@ -218,79 +218,79 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_file_is_made_once_and_only_its_owner_may_read_it() {
+    fn key_file_is_created_once_and_must_be_private() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(KEY_FILE);
-        let missing = Vault::open(&file, false, dir.path()).unwrap_err();
+        let missing = Keyring::open(&file, false, dir.path()).unwrap_err();
         assert!(matches!(missing, StoreError::KeyMissing { .. }), "{missing}");
-        let first = Vault::open(&file, true, dir.path()).unwrap();
-        let sealed = first.seal(&place(&[b"a"]), b"key material");
+        let first = Keyring::open(&file, true, dir.path()).unwrap();
+        let sealed = first.seal(&encode_context(&[b"a"]), b"key material");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
-        let again = Vault::open(&file, true, dir.path()).unwrap();
-        assert_eq!(again.open_sealed(&place(&[b"a"]), &sealed).unwrap().as_bytes(), b"key material");
-        again.open_sealed(&place(&[b"b"]), &sealed).expect_err("another place");
+        let again = Keyring::open(&file, true, dir.path()).unwrap();
+        assert_eq!(again.open_sealed(&encode_context(&[b"a"]), &sealed).unwrap().as_bytes(), b"key material");
+        again.open_sealed(&encode_context(&[b"b"]), &sealed).expect_err("wrong context");
 
         fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
-        let shown = Vault::open(&file, true, dir.path()).unwrap_err().to_string();
-        assert!(shown.contains("others than its owner"), "{shown}");
+        let shown = Keyring::open(&file, true, dir.path()).unwrap_err().to_string();
+        assert!(shown.contains("other than its owner"), "{shown}");
     }
 
     #[test]
-    fn every_generation_opens_and_the_first_one_seals() {
+    fn all_generations_open_and_first_seals() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old.key"), dir.path().join("new.key"));
-        let sealed = Vault::open(&old, true, dir.path()).unwrap().seal(b"", b"x");
+        let sealed = Keyring::open(&old, true, dir.path()).unwrap().seal(b"", b"x");
         let both = [fs::read(&old).unwrap(), Vec::new()].concat();
-        Vault::open(&new, true, dir.path()).unwrap();
+        Keyring::open(&new, true, dir.path()).unwrap();
         fs::write(&new, [fs::read(&new).unwrap(), both].concat()).unwrap();
-        let rotated = Vault::open(&new, false, dir.path()).unwrap();
+        let rotated = Keyring::open(&new, false, dir.path()).unwrap();
         assert_eq!(rotated.open_sealed(b"", &sealed).unwrap().as_bytes(), b"x");
         let fresh = rotated.seal(b"", b"y");
-        Vault::open(&old, false, dir.path())
+        Keyring::open(&old, false, dir.path())
             .unwrap()
             .open_sealed(b"", &fresh)
-            .expect_err("the old key is old");
+            .expect_err("the old key cannot open new data");
     }
 
     #[test]
     fn an_old_generation_opens_until_it_is_destroyed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(KEY_FILE);
-        let vault = Vault::open(&file, true, dir.path()).unwrap();
-        let (held, old) = (vault.keys(), vault.seal(b"", b"old"));
-        let before = vault.begin_generation().unwrap();
-        let new = vault.seal(b"", b"new");
-        held.open_sealed(b"", &new).expect_err("the old one alone");
-        for vault in [&vault, &Vault::open(&file, false, dir.path()).unwrap()] {
-            assert_eq!(vault.open_sealed(b"", &old).unwrap().as_bytes(), b"old");
-            assert_eq!(vault.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
+        let keyring = Keyring::open(&file, true, dir.path()).unwrap();
+        let (held, old) = (keyring.keys(), keyring.seal(b"", b"old"));
+        let before = keyring.rotate().unwrap();
+        let new = keyring.seal(b"", b"new");
+        held.open_sealed(b"", &new).expect_err("the old generation cannot open new data");
+        for keyring in [&keyring, &Keyring::open(&file, false, dir.path()).unwrap()] {
+            assert_eq!(keyring.open_sealed(b"", &old).unwrap().as_bytes(), b"old");
+            assert_eq!(keyring.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
         }
         assert!(before.is_in_use());
         drop(held);
         assert!(!before.is_in_use());
 
-        vault.end_old_generations().unwrap();
-        for vault in [&vault, &Vault::open(&file, false, dir.path()).unwrap()] {
-            vault.open_sealed(b"", &old).expect_err("it is destroyed");
-            assert_eq!(vault.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
+        keyring.destroy_old_generations().unwrap();
+        for keyring in [&keyring, &Keyring::open(&file, false, dir.path()).unwrap()] {
+            keyring.open_sealed(b"", &old).expect_err("the old generation is destroyed");
+            assert_eq!(keyring.open_sealed(b"", &new).unwrap().as_bytes(), b"new");
         }
     }
 
     #[test]
-    fn what_is_no_key_file_is_refused_with_a_reason() {
+    fn invalid_key_file_is_refused_with_reason() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(KEY_FILE);
         for (text, why) in [
             ("", "no key"),
             ("hello", "does not begin"),
-            ("pontoon-storage-key-1 12", "another length"),
+            ("pontoon-storage-key-1 12", "wrong length"),
             ("pontoon-storage-key-1 xx", "hex"),
             ("pontoon-storage-key-1 123", "hex"),
         ] {
             fs::write(&file, text).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-            let shown = Vault::open(&file, true, dir.path()).unwrap_err().to_string();
+            let shown = Keyring::open(&file, true, dir.path()).unwrap_err().to_string();
             assert!(shown.contains(why), "{text:?}: {shown}");
         }
     }

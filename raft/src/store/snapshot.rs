@@ -1,15 +1,15 @@
-//! Snapshots: the replicated state as of one log id, each a file of its own, sealed.
+//! Snapshot files, each holding the sealed replicated state as of one log id.
 //!
 //! ```text
 //!   snap-<index>-<term>-<node>
 //!     "pontoonS" | version (4) | CRC32C (4) | length (4) | header (protobuf: log id, members, file id)
-//!     length (4) | CRC32C (4) | sealed piece of up to 64 KiB          as many as it takes
+//!     length (4) | CRC32C (4) | sealed piece of up to 64 KiB          repeated
 //!     length (4) | CRC32C (4) | sealed piece, marked as the last one
 //! ```
 //!
-//! Written to a temporary name, synced, renamed, directory synced: a file with a final name is whole. Each piece is
-//! sealed for this file, this header, its number and whether it is the last, so pieces can be neither moved,
-//! left out, nor cut off. Written and read as a stream; the state is never in memory twice as octets.
+//! A snapshot is written under a temporary name, synced and renamed, and the directory is synced, so a file with a
+//! final name is complete. Each piece is sealed to the file, its header, the piece number and a last-piece flag, so
+//! pieces cannot be moved, omitted or truncated. Snapshots are streamed; the encoded state is never held in memory.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -26,29 +26,29 @@ use prost::Message;
 use super::codec::{LogIdMessage, MembersMessage};
 use super::error::StoreError;
 use super::identity::{Identity, sync_dir};
-use super::seal::{Keys, OVERHEAD, Vault, place};
+use super::seal::{Keyring, Keys, OVERHEAD, encode_context};
 use super::{LogId, Members};
 use crate::state::{SnapshotError, State};
 
 const MAGIC: &[u8; 8] = b"pontoonS";
 const VERSION: u32 = 1;
 const HEADER_LEN_MAX: usize = 1 << 20;
-/// Octets of state in one piece.
+/// The number of state bytes in one piece.
 const PIECE_LEN: usize = 64 * 1024;
 const PREFIX: &str = "snap-";
 const UNFINISHED: &str = ".tmp";
 
-/// What a snapshot is of.
+/// The metadata of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// The last entry whose effect is in it.
+    /// The last entry that the snapshot includes.
     pub last: Option<LogId>,
     pub members: Members,
-    /// The entry that made `members` so.
+    /// The entry that set `members`.
     pub members_at: Option<LogId>,
 }
 
-/// A whole snapshot on disk. Stays readable while it is held, also when a newer one has taken its place.
+/// A complete snapshot on disk. It stays readable while held, even after a newer one has replaced it.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     pub meta: Meta,
@@ -58,29 +58,29 @@ pub struct SnapshotFile {
     received: Option<Arc<Received>>,
 }
 
-/// What came from another node and was found to be whole.
+/// A verified snapshot received from another node.
 #[derive(Debug)]
 struct Received {
     state: State,
-    _unfinished: Unfinished,
+    _unfinished: TempFile,
 }
 
-/// A file that is removed with its holder, unless it has another name by then.
+/// A temporary file that is removed on drop unless it was renamed.
 #[derive(Debug)]
-struct Unfinished(PathBuf);
+struct TempFile(PathBuf);
 
-impl Drop for Unfinished {
+impl Drop for TempFile {
     fn drop(&mut self) {
-        // Usually it was renamed. When it cannot be removed, the next start does it.
+        // Usually already renamed. If removal fails, the next start cleans up.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// The directory of snapshots of one node. It keeps the newest.
+/// A node's snapshot directory, which retains only the newest snapshot.
 #[derive(Debug)]
 pub struct Snapshots {
     dir: PathBuf,
-    vault: Arc<Vault>,
+    keyring: Arc<Keyring>,
     owner: Vec<u8>,
 }
 
@@ -92,42 +92,42 @@ struct HeaderMessage {
     members: Option<MembersMessage>,
     #[prost(message, optional, tag = "3")]
     members_at: Option<LogIdMessage>,
-    /// Random: no two files have pieces that fit each other.
+    /// Random, so that pieces cannot be exchanged between files.
     #[prost(bytes = "vec", tag = "4")]
     file_id: Vec<u8>,
 }
 
 impl Snapshots {
-    /// Opens the directory, making it when there is none, and removes what a crash left half-written.
-    pub fn open(dir: &Path, identity: &Identity, vault: Arc<Vault>) -> Result<Snapshots, StoreError> {
-        fs::create_dir_all(dir).map_err(StoreError::io("make the directory", dir))?;
+    /// Opens the directory, creating it if necessary, and removes files that a crash left half-written.
+    pub fn open(dir: &Path, identity: &Identity, keyring: Arc<Keyring>) -> Result<Snapshots, StoreError> {
+        fs::create_dir_all(dir).map_err(StoreError::io("create the directory", dir))?;
         let owner = [identity.cluster.0.as_slice(), &identity.node.0.to_be_bytes()].concat();
-        let snapshots = Snapshots { dir: dir.to_owned(), vault, owner };
+        let snapshots = Snapshots { dir: dir.to_owned(), keyring, owner };
         for path in snapshots.files(|name| name.ends_with(UNFINISHED))? {
             fs::remove_file(&path).map_err(StoreError::io("remove", path))?;
         }
         Ok(snapshots)
     }
 
-    /// Writes a snapshot; `write` gives the state. When it returns the file is durable, and older ones are gone.
+    /// Writes a snapshot whose contents `write` provides. On return, the file is durable and older ones are deleted.
     pub fn create(
         &self,
         meta: Meta,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<SnapshotFile, StoreError> {
         let name = file_name(&meta);
-        let unfinished = Unfinished(self.dir.join(name + UNFINISHED));
+        let unfinished = TempFile(self.dir.join(name + UNFINISHED));
         let (file, seal) = self.write(&unfinished.0, &meta, write)?;
         let path = self.finish(&file, &unfinished.0, &meta)?;
         Ok(SnapshotFile { meta, file: Arc::new(file), path, seal: Arc::new(seal), received: None })
     }
 
-    /// Writes the state that another node sends, and reads it once. It counts for nothing before it is adopted, and is
-    /// gone with the last holder when it is not.
-    pub fn receive(&self, meta: Meta, octets: &mut dyn Read) -> Result<SnapshotFile, StoreError> {
+    /// Stores and verifies a snapshot sent by another node. The file takes effect only through `adopt`; otherwise it is
+    /// deleted when its last handle is dropped.
+    pub fn receive(&self, meta: Meta, bytes: &mut dyn Read) -> Result<SnapshotFile, StoreError> {
         let name = format!("{}.{:016x}{UNFINISHED}", file_name(&meta), OsRng.u64());
-        let unfinished = Unfinished(self.dir.join(name));
-        let (file, seal) = self.write(&unfinished.0, &meta, |out| io::copy(octets, out).map(drop))?;
+        let unfinished = TempFile(self.dir.join(name));
+        let (file, seal) = self.write(&unfinished.0, &meta, |out| io::copy(bytes, out).map(drop))?;
         let path = unfinished.0.clone();
         let mut snapshot =
             SnapshotFile { meta, file: Arc::new(file), path, seal: Arc::new(seal), received: None };
@@ -153,9 +153,9 @@ impl Snapshots {
         written.map_err(StoreError::io("write the snapshot", unfinished))
     }
 
-    /// Makes a written file the newest snapshot. When it returns that is durable.
+    /// Durably makes a written file the newest snapshot.
     fn finish(&self, file: &File, unfinished: &Path, meta: &Meta) -> Result<PathBuf, StoreError> {
-        if Mutant::EarlyPurge.lives() {
+        if Mutant::EarlyPurge.is_injected() {
             return Ok(unfinished.to_owned());
         }
         let path = self.dir.join(file_name(meta));
@@ -167,23 +167,23 @@ impl Snapshots {
         Ok(path)
     }
 
-    /// The newest one. Its header is verified here, its pieces when they are read.
+    /// Returns the newest snapshot. Its header is verified now, and its pieces when they are read.
     pub fn latest(&self) -> Result<Option<SnapshotFile>, StoreError> {
         let files = self.files(|name| !name.ends_with(UNFINISHED))?;
         let newest = files.into_iter().max();
         newest.map(|path| self.open_file(path)).transpose()
     }
 
-    /// Whether the newest one opens with the newest storage key alone. Reads all of it.
-    pub fn is_sealed_anew(&self) -> Result<bool, StoreError> {
+    /// Returns whether the newest snapshot opens with the newest storage key alone. Reads the whole file.
+    pub fn is_sealed_with_newest_key(&self) -> Result<bool, StoreError> {
         let Some(mut latest) = self.latest()? else { return Ok(true) };
-        let place = latest.seal.place.clone();
-        latest.seal = Arc::new(Seal { keys: self.vault.keys().newest(), place });
+        let context = latest.seal.context.clone();
+        latest.seal = Arc::new(Seal { keys: self.keyring.keys().newest(), context });
         Ok(io::copy(&mut latest.reader()?, &mut io::sink()).is_ok())
     }
 
-    /// Makes `file` this node's own: gives it its name when it was received here, copies it, sealed anew, when it is of
-    /// another directory. Nothing to do when it is the one that is here already.
+    /// Installs `file` as this node's snapshot. Renames a file that was received here, and copies and reseals one from
+    /// another directory. Does nothing if it is already installed.
     pub fn adopt(&self, file: &SnapshotFile) -> Result<(), StoreError> {
         if file.path == self.dir.join(file_name(&file.meta)) {
             return Ok(());
@@ -191,24 +191,24 @@ impl Snapshots {
         if file.received.is_some() && file.path.parent() == Some(&self.dir) {
             return self.finish(&file.file, &file.path, &file.meta).map(drop);
         }
-        let mut octets = file.reader()?;
-        self.create(file.meta.clone(), |out| io::copy(&mut octets, out).map(drop)).map(drop)
+        let mut bytes = file.reader()?;
+        self.create(file.meta.clone(), |out| io::copy(&mut bytes, out).map(drop)).map(drop)
     }
 
     fn open_file(&self, path: PathBuf) -> Result<SnapshotFile, StoreError> {
         let mut file = File::open(&path).map_err(StoreError::io("open", &path))?;
         let header = read_header(&mut file, &path)?;
         let message =
-            HeaderMessage::decode(header.as_slice()).map_err(|_| damaged(&path, "has no header"))?;
+            HeaderMessage::decode(header.as_slice()).map_err(|_| damaged(&path, "has a malformed header"))?;
         let meta = Meta {
             last: message.last.map(LogId::from),
             members: message.members.clone().map(Members::from).unwrap_or_default(),
             members_at: message.members_at.map(LogId::from),
         };
         if path.file_name().is_none_or(|name| name.to_string_lossy() != file_name(&meta)) {
-            return Err(damaged(&path, "is not what its name says"));
+            return Err(damaged(&path, "does not match its file name"));
         }
-        let seal = Seal { keys: self.vault.keys(), place: self.place(&header) };
+        let seal = Seal { keys: self.keyring.keys(), context: self.context(&header) };
         Ok(SnapshotFile { meta, file: Arc::new(file), path, seal: Arc::new(seal), received: None })
     }
 
@@ -222,12 +222,12 @@ impl Snapshots {
             file_id,
         };
         let header = message.encode_to_vec();
-        let seal = Seal { keys: self.vault.keys(), place: self.place(&header) };
+        let seal = Seal { keys: self.keyring.keys(), context: self.context(&header) };
         (header, seal)
     }
 
-    fn place(&self, header: &[u8]) -> Vec<u8> {
-        place(&[b"pontoon snapshot 1", &self.owner, &sha256(&[header])])
+    fn context(&self, header: &[u8]) -> Vec<u8> {
+        encode_context(&[b"pontoon snapshot 1", &self.owner, &sha256(&[header])])
     }
 
     fn remove_older(&self, than: &Meta) -> Result<(), StoreError> {
@@ -253,14 +253,14 @@ impl Snapshots {
 }
 
 impl SnapshotFile {
-    /// The size of the file in bytes.
+    /// Returns the size of the file in bytes.
     pub fn file_len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
-    /// The state, from its first octet. Ends with an error when the file is not what was written.
+    /// Returns a reader of the encoded state. Reading fails if the file is damaged.
     pub fn reader(&self) -> Result<impl Read + use<>, StoreError> {
-        let mut file = FromStart { file: self.file.clone(), at: 0 };
+        let mut file = FileCursor { file: self.file.clone(), at: 0 };
         read_header(&mut file, &self.path)?;
         Ok(PieceReader {
             input: BufReader::new(file),
@@ -273,7 +273,7 @@ impl SnapshotFile {
         })
     }
 
-    /// The state in it. What does not unseal is damage; what does and is no state of ours comes from another version.
+    /// Decodes the state. A failure to unseal is damage; data that unseals but does not decode is from another version.
     pub fn state(&self) -> Result<State, StoreError> {
         if let Some(received) = &self.received {
             return Ok(received.state.clone());
@@ -283,11 +283,11 @@ impl SnapshotFile {
             Err(SnapshotError::Io(error)) => Err(error
                 .downcast::<StoreError>()
                 .unwrap_or_else(|error| StoreError::io("read the snapshot", &self.path)(error))),
-            Err(error) => Err(StoreError::Outgrown { why: error.to_string() }),
+            Err(error) => Err(StoreError::SoftwareTooOld { why: error.to_string() }),
         }
     }
 
-    /// Octets on disk.
+    /// Returns the size of the file in bytes, or zero if it is unknown.
     pub fn len(&self) -> u64 {
         self.file.metadata().map_or(0, |metadata| metadata.len())
     }
@@ -297,7 +297,7 @@ impl SnapshotFile {
     }
 }
 
-/// Sorts by index, then term, then node, as text too.
+/// Returns a file name that sorts by index, then term, then node.
 fn file_name(meta: &Meta) -> String {
     let id = meta.last.unwrap_or(LogId { term: 0, node: 0, index: 0 });
     format!("{PREFIX}{:020}-{:020}-{:020}", id.index, id.term, id.node)
@@ -306,12 +306,12 @@ fn file_name(meta: &Meta) -> String {
 #[derive(Debug)]
 struct Seal {
     keys: Keys,
-    place: Vec<u8>,
+    context: Vec<u8>,
 }
 
 impl Seal {
-    fn place_of(&self, number: u64, last: bool) -> Vec<u8> {
-        place(&[&self.place, &number.to_be_bytes(), &[u8::from(last)]])
+    fn piece_context(&self, number: u64, last: bool) -> Vec<u8> {
+        encode_context(&[&self.context, &number.to_be_bytes(), &[u8::from(last)]])
     }
 }
 
@@ -334,7 +334,7 @@ impl<'a, W: Write> PieceWriter<'a, W> {
 
     fn put(&mut self, last: bool) -> io::Result<()> {
         let plain = Secret::from(std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE_LEN)));
-        let sealed = self.seal.keys.seal(&self.seal.place_of(self.number, last), plain.as_bytes());
+        let sealed = self.seal.keys.seal(&self.seal.piece_context(self.number, last), plain.as_bytes());
         self.number += 1;
         self.out.write_all(&(sealed.len() as u32).to_be_bytes())?;
         self.out.write_all(&crc32c::crc32c(&sealed).to_be_bytes())?;
@@ -349,12 +349,12 @@ impl<'a, W: Write> PieceWriter<'a, W> {
 }
 
 impl<W: Write> Write for PieceWriter<'_, W> {
-    fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.piece.len() == PIECE_LEN {
             self.put(false)?;
         }
-        let len = octets.len().min(PIECE_LEN - self.piece.len());
-        self.piece.extend_from_slice(&octets[..len]);
+        let len = bytes.len().min(PIECE_LEN - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..len]);
         Ok(len)
     }
 
@@ -364,13 +364,13 @@ impl<W: Write> Write for PieceWriter<'_, W> {
     }
 }
 
-/// Reads a file that others read too, each from its own place.
-struct FromStart {
+/// A reader with its own offset into a shared file.
+struct FileCursor {
     file: Arc<File>,
     at: u64,
 }
 
-impl Read for FromStart {
+impl Read for FileCursor {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let len = self.file.read_at(out, self.at)?;
         self.at += len as u64;
@@ -379,7 +379,7 @@ impl Read for FromStart {
 }
 
 struct PieceReader {
-    input: BufReader<FromStart>,
+    input: BufReader<FileCursor>,
     path: PathBuf,
     seal: Arc<Seal>,
     number: u64,
@@ -392,14 +392,14 @@ impl PieceReader {
     fn next(&mut self) -> io::Result<()> {
         let damaged = |what: &str| io::Error::from(damaged(&self.path, what));
         let mut head = [0; 8];
-        self.input.read_exact(&mut head).map_err(|_| damaged("is cut off"))?;
+        self.input.read_exact(&mut head).map_err(|_| damaged("is truncated"))?;
         let length = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
         let checksum = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
         if length > PIECE_LEN + OVERHEAD {
-            return Err(damaged("claims an impossible length"));
+            return Err(damaged("has an invalid length"));
         }
         let mut sealed = vec![0; length];
-        self.input.read_exact(&mut sealed).map_err(|_| damaged("is cut off"))?;
+        self.input.read_exact(&mut sealed).map_err(|_| damaged("is truncated"))?;
         if crc32c::crc32c(&sealed) != checksum {
             return Err(damaged("has a wrong checksum"));
         }
@@ -407,7 +407,7 @@ impl PieceReader {
         self.piece = self
             .seal
             .keys
-            .open_sealed(&self.seal.place_of(self.number, last), &sealed)
+            .open_sealed(&self.seal.piece_context(self.number, last), &sealed)
             .map_err(|error| damaged(&error.to_string()))?;
         self.number += 1;
         self.at = 0;
@@ -433,20 +433,20 @@ impl Read for PieceReader {
 
 fn read_header(file: &mut impl Read, path: &Path) -> Result<Vec<u8>, StoreError> {
     let mut head = [0; 20];
-    file.read_exact(&mut head).map_err(|_| damaged(path, "is cut off"))?;
+    file.read_exact(&mut head).map_err(|_| damaged(path, "is truncated"))?;
     let number = |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     if &head[..8] != MAGIC {
-        return Err(damaged(path, "is something else"));
+        return Err(damaged(path, "has a wrong magic number"));
     }
     if number(8) != VERSION {
         return Err(StoreError::Version { path: path.to_owned(), found: number(8), known: VERSION });
     }
     let length = number(16) as usize;
     if length > HEADER_LEN_MAX {
-        return Err(damaged(path, "claims an impossible length"));
+        return Err(damaged(path, "has an invalid length"));
     }
     let mut header = vec![0; length];
-    file.read_exact(&mut header).map_err(|_| damaged(path, "is cut off"))?;
+    file.read_exact(&mut header).map_err(|_| damaged(path, "is truncated"))?;
     if crc32c::crc32c(&header) != number(12) {
         return Err(damaged(path, "has a wrong checksum"));
     }
@@ -472,7 +472,7 @@ mod tests {
 
     fn fixture() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
-        let vault = Arc::new(Vault::open(&dir.path().join("k"), true, dir.path()).unwrap());
+        let keyring = Arc::new(Keyring::open(&dir.path().join("k"), true, dir.path()).unwrap());
         let identity = Identity {
             cluster: ClusterId([1; 16]),
             cluster_name: "c".into(),
@@ -480,7 +480,7 @@ mod tests {
             me: crate::store::Peer::default(),
             phase: Phase::Member,
         };
-        let snapshots = Snapshots::open(&dir.path().join("snapshots"), &identity, vault).unwrap();
+        let snapshots = Snapshots::open(&dir.path().join("snapshots"), &identity, keyring).unwrap();
         Fixture { dir, snapshots }
     }
 
@@ -489,13 +489,13 @@ mod tests {
     }
 
     fn read(file: &SnapshotFile) -> io::Result<Vec<u8>> {
-        let mut octets = Vec::new();
-        file.reader()?.read_to_end(&mut octets)?;
-        Ok(octets)
+        let mut bytes = Vec::new();
+        file.reader()?.read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
     #[test]
-    fn states_of_every_size_come_back_and_only_the_newest_stays() {
+    fn snapshots_of_any_size_round_trip_and_only_newest_is_kept() {
         let Fixture { snapshots, dir: _dir } = fixture();
         for (index, len) in [0, 1, PIECE_LEN - 1, PIECE_LEN, PIECE_LEN + 1, 5 * PIECE_LEN].iter().enumerate()
         {
@@ -510,24 +510,24 @@ mod tests {
     }
 
     #[test]
-    fn a_held_snapshot_outlives_its_successor() {
+    fn held_snapshot_stays_readable_after_replacement() {
         let Fixture { snapshots, dir: _dir } = fixture();
         let held = snapshots.create(meta(1), |out| out.write_all(b"old")).unwrap();
         snapshots.create(meta(2), |out| out.write_all(b"new")).unwrap();
         assert_eq!(read(&held).unwrap(), b"old");
-        assert_eq!(read(&held).unwrap(), b"old", "and can be read again");
+        assert_eq!(read(&held).unwrap(), b"old", "the snapshot can be read twice");
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let Fixture { snapshots, dir: _dir } = fixture();
         let made = snapshots.create(meta(3), |out| out.write_all(b"the state")).unwrap();
         let good = fs::read(&made.path).unwrap();
         let try_read = || snapshots.latest().map_err(io::Error::from).and_then(|file| read(&file.unwrap()));
         for bit in 0..good.len() * 8 {
-            let mut octets = good.clone();
-            octets[bit / 8] ^= 1 << (bit % 8);
-            fs::write(&made.path, octets).unwrap();
+            let mut bytes = good.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&made.path, bytes).unwrap();
             try_read().expect_err("a flipped bit");
         }
         for len in 0..good.len() {
@@ -541,19 +541,19 @@ mod tests {
     }
 
     #[test]
-    fn pieces_cannot_be_left_out_at_the_end() {
+    fn missing_last_piece_is_detected() {
         let Fixture { snapshots, dir: _dir } = fixture();
         let state = vec![7; 3 * PIECE_LEN];
         let made = snapshots.create(meta(3), |out| out.write_all(&state)).unwrap();
-        let octets = fs::read(&made.path).unwrap();
+        let bytes = fs::read(&made.path).unwrap();
         let whole_piece = 8 + PIECE_LEN + OVERHEAD;
-        fs::write(&made.path, &octets[..octets.len() - whole_piece]).unwrap();
+        fs::write(&made.path, &bytes[..bytes.len() - whole_piece]).unwrap();
         let error = read(&snapshots.latest().unwrap().unwrap()).unwrap_err();
-        assert!(error.to_string().contains("does not open"), "{error}");
+        assert!(error.to_string().contains("cannot decrypt"), "{error}");
     }
 
     #[test]
-    fn a_failed_write_leaves_the_one_before() {
+    fn failed_write_keeps_previous_snapshot() {
         let Fixture { snapshots, dir } = fixture();
         snapshots.create(meta(1), |out| out.write_all(b"good")).unwrap();
         let full = |_: &mut dyn Write| Err(io::Error::from(io::ErrorKind::StorageFull));

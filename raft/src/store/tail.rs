@@ -1,13 +1,13 @@
-//! The end of the log in memory: what is not on disk yet must be readable, and what was just written is read again
-//! soon (to be applied, and to be sent to the other nodes).
+//! The in-memory tail of the log. Entries must be readable before they reach the disk, and recent entries are soon read
+//! again to be applied and replicated.
 //!
 //! ```text
 //!     purged                 front                 written              last
 //!   ─────┬─────────────────────┬──────────────────────┬───────────────────┐
-//!        │   on disk only      │  on disk and here    │   here only       │
+//!        │   on disk only      │  on disk, in memory  │   in memory only  │
 //! ```
 //!
-//! Entries leave at the front once they are on disk and the tail is heavier than `TAIL_LEN_MAX`.
+//! Entries are evicted from the front once they are on disk and the tail exceeds `TAIL_LEN_MAX`.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,34 +16,34 @@ use std::sync::Arc;
 use super::error::StoreError;
 use super::{Bounds, Entry, LogId};
 
-/// Octets of entries kept in memory.
+/// The total size of the entries kept in memory, in bytes.
 const TAIL_LEN_MAX: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Tail {
     pub bounds: Bounds,
-    /// Set by the first error, and by nothing after it.
+    /// The first error; later errors do not replace it.
     pub failed: Option<Arc<StoreError>>,
-    /// Without a hole; the last one is `bounds.last`.
+    /// Consecutive entries, ending with `bounds.last`.
     entries: VecDeque<Entry>,
     weight: usize,
-    /// The index of the first entry, or where it would be.
+    /// The index of the log's first entry, or the index that it would have.
     first: u64,
     /// The first index that is not on disk yet.
     unwritten: u64,
 }
 
-/// Where the entries of a range are.
+/// The location of a range of entries.
 #[derive(Debug, PartialEq)]
-pub(super) struct Found {
-    /// To be read from disk.
+pub(super) struct Lookup {
+    /// The indices to read from disk.
     pub on_disk: Range<u64>,
-    /// Those that follow.
-    pub here: Vec<Entry>,
+    /// The entries that follow `on_disk`.
+    pub in_memory: Vec<Entry>,
 }
 
 impl Tail {
-    /// Of a log on disk whose first entry has the index `first`.
+    /// Creates the tail for a log on disk whose first entry has the index `first`.
     pub fn new(bounds: Bounds, first: u64) -> Tail {
         Tail { bounds, first, unwritten: bounds.last.map_or(0, |last| last.index + 1), ..Tail::default() }
     }
@@ -61,7 +61,7 @@ impl Tail {
 
     pub fn push(&mut self, entry: Entry) {
         match self.bounds.last {
-            Some(last) => assert_eq!(entry.id.index, last.index + 1, "the log has no hole"),
+            Some(last) => assert_eq!(entry.id.index, last.index + 1, "the log has no gaps"),
             None => self.first = entry.id.index,
         }
         self.bounds.last = Some(entry.id);
@@ -92,8 +92,8 @@ impl Tail {
         }
     }
 
-    /// Entries up to `index` are on disk; lets go of what is too much.
-    pub fn written(&mut self, index: u64) {
+    /// Records that entries up to `index` are on disk, and evicts those over the size limit.
+    pub fn mark_written(&mut self, index: u64) {
         self.unwritten = self.unwritten.max(index + 1);
         while self.weight > TAIL_LEN_MAX
             && self.entries.front().is_some_and(|entry| entry.id.index < self.unwritten)
@@ -102,22 +102,22 @@ impl Tail {
         }
     }
 
-    /// The part of `range` that the log has, and where it is.
-    pub fn find(&self, range: Range<u64>) -> Found {
+    /// Locates the entries of `range` that the log contains.
+    pub fn find(&self, range: Range<u64>) -> Lookup {
         let end = self.last_index().map_or(0, |last| last + 1);
         let (start, end) = (range.start.max(self.first), range.end.min(end));
         if start >= end {
-            return Found { on_disk: 0..0, here: Vec::new() };
+            return Lookup { on_disk: 0..0, in_memory: Vec::new() };
         }
         let front = self.entries.front().map_or(end, |entry| entry.id.index);
         let from = start.max(front);
-        let here = if from < end {
+        let in_memory = if from < end {
             let (skip, take) = ((from - front) as usize, (end - from) as usize);
             self.entries.range(skip..skip + take).cloned().collect()
         } else {
             Vec::new()
         };
-        Found { on_disk: start..front.clamp(start, end), here }
+        Lookup { on_disk: start..front.clamp(start, end), in_memory }
     }
 }
 
@@ -134,8 +134,8 @@ mod tests {
         Entry { id: id(index), payload: Payload::Blank }
     }
 
-    fn indices(found: &Found) -> Vec<u64> {
-        found.here.iter().map(|entry| entry.id.index).collect()
+    fn indices(found: &Lookup) -> Vec<u64> {
+        found.in_memory.iter().map(|entry| entry.id.index).collect()
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
         let bounds = Bounds { purged: Some(id(10)), last: Some(id(20)), ..Bounds::default() };
         let mut tail = Tail::new(bounds, 11);
         (21..=25).for_each(|index| tail.push(entry(index)));
-        for (range, on_disk, here) in [
+        for (range, on_disk, in_memory) in [
             (0..100, 11..21, vec![21, 22, 23, 24, 25]),
             (15..22, 15..21, vec![21]),
             (11..15, 11..15, vec![]),
@@ -153,7 +153,7 @@ mod tests {
         ] {
             let found = tail.find(range.clone());
             assert_eq!(found.on_disk, on_disk, "{range:?}");
-            assert_eq!(indices(&found), here, "{range:?}");
+            assert_eq!(indices(&found), in_memory, "{range:?}");
         }
     }
 
@@ -174,14 +174,14 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_on_disk_leaves_memory() {
+    fn only_written_entries_are_evicted() {
         let mut tail = Tail::new(Bounds::default(), 0);
         let heavy = Payload::Command(Arc::new(crypto::Secret::from(vec![0; TAIL_LEN_MAX / 4])));
         (0..8).for_each(|index| tail.push(Entry { id: id(index), payload: heavy.clone() }));
-        assert_eq!(tail.find(0..8).here.len(), 8);
-        tail.written(2);
+        assert_eq!(tail.find(0..8).in_memory.len(), 8);
+        tail.mark_written(2);
         assert_eq!(tail.find(0..8).on_disk, 0..3);
-        tail.written(7);
+        tail.mark_written(7);
         assert_eq!(tail.find(0..8).on_disk, 0..5);
     }
 }

@@ -1,99 +1,99 @@
-//! The one thread that writes the log, and the one place that acknowledges.
+//! The single thread that writes the log and acknowledges operations.
 //!
 //! ```text
-//!   append ─┐                        ┌─ one flush of the engine ─> witness ─> done, done, done …
+//!   append ─┐                        ┌─ one engine flush ─> high-water mark ─> done, done, done …
 //!   vote   ─┼─> queue ─> writer ─────┤
-//!   append ─┘   (in order)           └─ what came meanwhile is the next group
+//!   append ─┘   (in order)           └─ operations queued during the flush form the next group
 //! ```
 //!
-//! Truncation and purge go alone. An error, or a panic of an engine, is the last thing that happens: what the disk holds is
-//! then known only after a restart.
+//! Truncations and purges are never grouped. An error or an engine panic stops the store, because the contents of the
+//! disk are unknown until a restart.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::sync::{Arc, Mutex};
 
-use super::engine::{Keeper, Marks};
+use super::engine::{EngineWriter, HardState};
 use super::error::StoreError;
-use super::high_water::{Claim, Witness};
+use super::high_water::{HighWaterFile, HighWaterMark};
 use super::log::lock;
 use super::tail::Tail;
-use super::{Bounds, Done, Entry, LogId, Vote};
+use super::{Bounds, Completion, Entry, LogId, Vote};
 
 /// Operations in one group.
 const GROUP_MAX: usize = 1024;
-/// Octets of entries in one group, above which it takes no further operation.
+/// The size of the entries in a group, in bytes, at which it accepts no further operation.
 const GROUP_LEN_MAX: usize = 4 << 20;
 
 pub enum Op {
     Append {
         entries: Vec<Entry>,
-        done: Done,
+        done: Completion,
     },
     Vote {
         vote: Vote,
-        done: Done,
+        done: Completion,
     },
-    /// In the queue, so that it never names an entry that is not there yet; its index alone does not tell, since
-    /// another entry may have stood in that place. Causes no flush.
+    /// Queued so that it is never written before the entry that it names. The index alone is not enough, because
+    /// another entry may have had the same index. Causes no flush.
     Committed(Option<LogId>),
     Truncate {
         after: Option<LogId>,
-        done: Done,
+        done: Completion,
     },
     Purge {
         upto: LogId,
-        done: Done,
+        done: Completion,
     },
 }
 
 pub struct Writer {
-    keeper: Box<dyn Keeper>,
-    witness: Witness,
+    engine: Box<dyn EngineWriter>,
+    high_water: HighWaterFile,
     tail: Arc<Mutex<Tail>>,
     ops: Receiver<Op>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// As they are on disk, and as they shall be with the next flush.
-    marks: Marks,
-    next: Marks,
-    /// The engine has something to clear away.
-    untidy: bool,
+    /// The hard state on disk, and the one for the next flush.
+    hard_state: HardState,
+    next: HardState,
+    /// Whether the engine may have purged data to delete.
+    has_garbage: bool,
 }
 
 impl Writer {
     pub fn new(
-        keeper: Box<dyn Keeper>,
+        engine: Box<dyn EngineWriter>,
         bounds: Bounds,
-        witness: Witness,
+        high_water: HighWaterFile,
         tail: Arc<Mutex<Tail>>,
         ops: Receiver<Op>,
     ) -> Writer {
-        let marks = Marks { vote: bounds.vote, committed: bounds.committed };
+        let hard_state = HardState { vote: bounds.vote, committed: bounds.committed };
         Writer {
-            keeper,
-            witness,
+            engine,
+            high_water,
             tail,
             ops,
             purged: bounds.purged,
             last: bounds.last,
-            marks,
-            next: marks,
-            untidy: true,
+            hard_state,
+            next: hard_state,
+            has_garbage: true,
         }
     }
 
     pub fn run(mut self) {
-        let mut held = None;
+        let mut deferred = None;
         loop {
-            let first = match held.take() {
+            let first = match deferred.take() {
                 Some(op) => op,
-                None if self.untidy => match self.ops.try_recv() {
+                None if self.has_garbage => match self.ops.try_recv() {
                     Ok(op) => op,
                     Err(TryRecvError::Empty) => {
-                        // Its error stops the store and is told with the next operation.
+                        // An error stops the store and is reported by the next operation.
                         let _ = self.guarded(|writer| {
-                            writer.untidy = writer.keeper.tidy()?;
+                            writer.has_garbage = writer.engine.collect_garbage()?;
                             Ok(())
                         });
                         continue;
@@ -107,10 +107,10 @@ impl Writer {
             };
             let mut group = vec![first];
             let mut weight = group[0].weight();
-            while !group[0].goes_alone() && group.len() < GROUP_MAX && weight < GROUP_LEN_MAX {
+            while !group[0].is_exclusive() && group.len() < GROUP_MAX && weight < GROUP_LEN_MAX {
                 match self.ops.try_recv() {
-                    Ok(op) if op.goes_alone() => {
-                        held = Some(op);
+                    Ok(op) if op.is_exclusive() => {
+                        deferred = Some(op);
                         break;
                     }
                     Ok(op) => {
@@ -137,26 +137,26 @@ impl Writer {
         }
     }
 
-    /// Runs `work` unless there was an error before, and makes its error, or its panic, the last thing that happens.
+    /// Runs `work` unless the store has failed. An error or a panic in `work` stops the store.
     fn guarded(&mut self, work: impl FnOnce(&mut Self) -> Result<(), StoreError>) -> Result<(), StoreError> {
-        lock(&self.tail).check().inspect_err(|_| self.untidy = false)?;
+        lock(&self.tail).check().inspect_err(|_| self.has_garbage = false)?;
         let outcome = catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| {
             let why = panic
                 .downcast_ref::<String>()
                 .cloned()
                 .or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string))
-                .unwrap_or_else(|| "it panicked".into());
+                .unwrap_or_else(|| "the engine panicked".into());
             Err(StoreError::Engine { doing: "write the log", why })
         });
         if let Err(error) = &outcome {
-            tracing::error!(%error, "the log store stops");
+            tracing::error!(%error, "stopping the log store");
             lock(&self.tail).failed = Some(Arc::new(error.clone()));
-            self.untidy = false;
+            self.has_garbage = false;
         }
         outcome
     }
 
-    /// Appends and votes in one flush, and along with them, or when nothing follows, what is committed.
+    /// Writes appends and votes in one flush. The committed id is written along with them, or when `closing`.
     fn write(&mut self, ops: &[Op], closing: bool) -> Result<(), StoreError> {
         let mut entries = Vec::new();
         for op in ops {
@@ -164,51 +164,53 @@ impl Writer {
                 Op::Append { entries: more, .. } => entries.extend(more),
                 Op::Vote { vote, .. } => self.next.vote = Some(*vote),
                 Op::Committed(id) => self.next.committed = *id,
-                Op::Truncate { .. } | Op::Purge { .. } => unreachable!("these go alone"),
+                Op::Truncate { .. } | Op::Purge { .. } => {
+                    unreachable!("truncations and purges are never grouped")
+                }
             }
         }
         let only_committed = ops.iter().all(|op| matches!(op, Op::Committed(_)));
-        if only_committed && !(closing && self.next != self.marks) {
+        if only_committed && !(closing && self.next != self.hard_state) {
             return Ok(());
         }
-        self.keeper.write(&entries, self.next)?;
-        self.marks = self.next;
+        self.engine.write(&entries, self.next)?;
+        self.hard_state = self.next;
         self.last = entries.last().map(|entry| entry.id).or(self.last);
-        self.witness.write(self.claim())?;
+        self.high_water.write(self.current_mark())?;
         if let Some(last) = self.last {
-            lock(&self.tail).written(last.index);
+            lock(&self.tail).mark_written(last.index);
         }
         Ok(())
     }
 
-    /// The witness comes down first.
+    /// Lowers the high-water mark, then truncates the log.
     fn truncate(&mut self, after: Option<LogId>) -> Result<(), StoreError> {
         let after = after.max(self.purged);
         if after >= self.last {
             return Ok(());
         }
-        let claim = self.witness.claim();
-        self.witness.settle(Claim { last: claim.last.min(after), ..claim })?;
-        self.keeper.truncate(after)?;
+        let mark = self.high_water.mark();
+        self.high_water.reset(HighWaterMark { last: mark.last.min(after), ..mark })?;
+        self.engine.truncate(after)?;
         self.last = after;
-        self.witness.write(self.claim())
+        self.high_water.write(self.current_mark())
     }
 
     fn purge(&mut self, upto: LogId) -> Result<(), StoreError> {
         if self.purged >= Some(upto) {
             return Ok(());
         }
-        self.keeper.purge(upto)?;
-        self.untidy = true;
+        self.engine.purge(upto)?;
+        self.has_garbage = true;
         self.purged = Some(upto);
         if self.last.is_none_or(|last| last.index < upto.index) {
             self.last = Some(upto);
         }
-        self.witness.write(self.claim())
+        self.high_water.write(self.current_mark())
     }
 
-    fn claim(&self) -> Claim {
-        Claim { last: self.last, vote: self.marks.vote }
+    fn current_mark(&self) -> HighWaterMark {
+        HighWaterMark { last: self.last, vote: self.hard_state.vote }
     }
 }
 
@@ -217,7 +219,7 @@ impl Op {
         self.done()(Err(error.clone()));
     }
 
-    fn done(self) -> Done {
+    fn done(self) -> Completion {
         match self {
             Op::Committed(_) => Box::new(drop),
             Op::Append { done, .. }
@@ -227,7 +229,7 @@ impl Op {
         }
     }
 
-    fn goes_alone(&self) -> bool {
+    fn is_exclusive(&self) -> bool {
         matches!(self, Op::Truncate { .. } | Op::Purge { .. })
     }
 

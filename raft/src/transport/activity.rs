@@ -21,7 +21,7 @@ pub struct Tracked<'a, R> {
 }
 
 impl Activity {
-    pub fn begin() -> Activity {
+    pub fn start() -> Activity {
         Activity(Mutex::new(Instant::now()))
     }
 
@@ -70,7 +70,7 @@ mod tests {
     #[tokio::test]
     async fn partial_frame_restarts_idle_time() {
         let (mut sender, receiver) = tokio::io::duplex(16);
-        let activity = Activity::begin();
+        let activity = Activity::start();
         let last_read = || *activity.0.lock().unwrap();
         let mut reader = activity.track(receiver);
         let limit = Duration::from_millis(5);

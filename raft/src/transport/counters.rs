@@ -1,89 +1,89 @@
-//! What the links refused, and why: for metrics, tests, and a log that cannot be flooded.
+//! Counts refused connections by reason, for metrics and tests, and rate-limits their log lines.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// At most one line of each reason in so much time.
-const LINE_EVERY: Duration = Duration::from_secs(1);
+/// The minimum interval between log lines for the same reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a connection was not taken, or was cut off.
+/// The reason why a connection was refused or closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Refused {
-    /// This node is no member itself yet.
-    Vacant,
+pub enum LinkRefusal {
+    /// This node is not a member yet.
+    Uninitialized,
     /// Too many handshakes or joins at once.
     Busy,
-    /// No TLS, a certificate of another authority or none, or too slow.
+    /// The peer does not use TLS, has no certificate from the cluster CA, or timed out.
     Handshake,
-    /// It speaks no protocol that is spoken here.
+    /// The peer offers no supported ALPN protocol.
     Protocol,
-    /// It asks for a version that is not spoken here, or does not introduce itself properly.
+    /// The peer's `Hello` is invalid or has an unsupported version.
     Greeting,
     OtherCluster,
-    /// It is another node than it says, or looks for another one.
+    /// The peer's id differs from its certificate, or it meant to dial another node.
     OtherNode,
-    /// Removed, or not known yet.
+    /// The peer was removed or is not yet known.
     NotMember,
-    /// The certificate is good, but the member has another key.
+    /// The certificate is valid, but the member joined with another key.
     OtherKey,
-    /// Too long a frame, or one without meaning.
+    /// The peer sent an oversized or malformed frame.
     Frame,
-    /// A member whose program does not speak the cluster's version.
+    /// The peer's binary does not support the cluster version.
     TooOld,
 }
 
-impl Refused {
-    pub const ALL: [Refused; 11] = [
-        Refused::Vacant,
-        Refused::Busy,
-        Refused::Handshake,
-        Refused::Protocol,
-        Refused::Greeting,
-        Refused::OtherCluster,
-        Refused::OtherNode,
-        Refused::NotMember,
-        Refused::OtherKey,
-        Refused::Frame,
-        Refused::TooOld,
+impl LinkRefusal {
+    pub const ALL: [LinkRefusal; 11] = [
+        LinkRefusal::Uninitialized,
+        LinkRefusal::Busy,
+        LinkRefusal::Handshake,
+        LinkRefusal::Protocol,
+        LinkRefusal::Greeting,
+        LinkRefusal::OtherCluster,
+        LinkRefusal::OtherNode,
+        LinkRefusal::NotMember,
+        LinkRefusal::OtherKey,
+        LinkRefusal::Frame,
+        LinkRefusal::TooOld,
     ];
 
-    /// For a metric's label.
+    /// Returns the metric label.
     pub fn label(self) -> &'static str {
         match self {
-            Refused::Vacant => "vacant",
-            Refused::Busy => "busy",
-            Refused::Handshake => "handshake",
-            Refused::Protocol => "protocol",
-            Refused::Greeting => "greeting",
-            Refused::OtherCluster => "other-cluster",
-            Refused::OtherNode => "other-node",
-            Refused::NotMember => "not-member",
-            Refused::OtherKey => "other-key",
-            Refused::Frame => "frame",
-            Refused::TooOld => "too-old",
+            LinkRefusal::Uninitialized => "vacant",
+            LinkRefusal::Busy => "busy",
+            LinkRefusal::Handshake => "handshake",
+            LinkRefusal::Protocol => "protocol",
+            LinkRefusal::Greeting => "greeting",
+            LinkRefusal::OtherCluster => "other-cluster",
+            LinkRefusal::OtherNode => "other-node",
+            LinkRefusal::NotMember => "not-member",
+            LinkRefusal::OtherKey => "other-key",
+            LinkRefusal::Frame => "frame",
+            LinkRefusal::TooOld => "too-old",
         }
     }
 }
 
-/// Since the start of the process.
+/// Refusal counts since the start of the process.
 #[derive(Debug, Default)]
 pub struct LinkCounters {
-    refused: [AtomicU64; Refused::ALL.len()],
-    told: Mutex<[Option<Instant>; Refused::ALL.len()]>,
+    refused: [AtomicU64; LinkRefusal::ALL.len()],
+    last_logged: Mutex<[Option<Instant>; LinkRefusal::ALL.len()]>,
 }
 
 impl LinkCounters {
-    pub fn refused(&self, why: Refused) -> u64 {
+    pub fn refused(&self, why: LinkRefusal) -> u64 {
         self.refused[why as usize].load(Ordering::Relaxed)
     }
 
-    /// Counts. True when it is worth a line.
-    pub(super) fn count(&self, why: Refused) -> bool {
+    /// Counts a refusal and returns whether it should be logged.
+    pub(super) fn count(&self, why: LinkRefusal) -> bool {
         self.refused[why as usize].fetch_add(1, Ordering::Relaxed);
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = &mut told[why as usize];
-        let due = last.is_none_or(|last| last.elapsed() >= LINE_EVERY);
+        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = &mut last_logged[why as usize];
+        let due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if due {
             *last = Some(Instant::now());
         }
@@ -98,13 +98,13 @@ mod tests {
     #[test]
     fn each_reason_has_its_own_count_and_label() {
         let counters = LinkCounters::default();
-        for (at, why) in Refused::ALL.into_iter().enumerate() {
+        for (at, why) in LinkRefusal::ALL.into_iter().enumerate() {
             assert_eq!(why as usize, at);
-            assert!(counters.count(why), "the first is told");
-            assert!(!counters.count(why), "the next comes too soon");
+            assert!(counters.count(why), "the first refusal is logged");
+            assert!(!counters.count(why), "the second is rate-limited");
             assert_eq!(counters.refused(why), 2);
         }
-        let labels: std::collections::BTreeSet<_> = Refused::ALL.map(Refused::label).into();
-        assert_eq!(labels.len(), Refused::ALL.len());
+        let labels: std::collections::BTreeSet<_> = LinkRefusal::ALL.map(LinkRefusal::label).into();
+        assert_eq!(labels.len(), LinkRefusal::ALL.len());
     }
 }

@@ -1,8 +1,8 @@
-//! Sockets by which others notice that this process has ended get the highest descriptors.
+//! Moves the sockets whose closure signals a process exit to the highest file descriptors.
 //!
-//! When a process is killed Linux closes its descriptors from the highest to the lowest, one after the other, and some of
-//! them take their time: a TUN device about 20 ms, each packet socket about 15 ms. Only a closed listener refuses
-//! connections, and that tells the others at once what they would else take the suspect time to believe (`dial`).
+//! When a process is killed, Linux closes its descriptors one by one from the highest to the lowest, and some are slow:
+//! about 20 ms for a TUN device and 15 ms for each packet socket. Once the listener is closed, connections to it are
+//! refused, so peers detect the exit immediately instead of after the suspect timeout (`dial`).
 
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
@@ -10,7 +10,7 @@ use std::os::fd::{OwnedFd, RawFd};
 use rustix::io::fcntl_dupfd_cloexec;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Above all that a node opens else, and below the usual limit of 1,024.
+/// Above all other descriptors of a node, and below the usual limit of 1,024.
 const HIGH: RawFd = 512;
 
 pub fn raise_listener(listener: TcpListener) -> io::Result<TcpListener> {
@@ -21,7 +21,7 @@ pub fn raise_stream(stream: TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(raised(stream.into_std()?))
 }
 
-/// Where no such descriptor is to be had the old one does.
+/// Moves `socket` to a high descriptor, or leaves it unchanged if none is available.
 fn raised<S: From<OwnedFd> + Into<OwnedFd>>(socket: S) -> S {
     let low: OwnedFd = socket.into();
     fcntl_dupfd_cloexec(&low, HIGH).unwrap_or(low).into()

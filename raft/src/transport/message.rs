@@ -1,9 +1,9 @@
-//! The protobuf messages of the links, and their translation to and from our own types.
+//! The protobuf messages of the links, and their conversion to and from this crate's types.
 //!
-//! Rules as on disk: a tag is never used again or given another type, a new field is optional and its default means
-//! the old behaviour. The version is agreed in `Hello`, before anything else is said.
+//! The compatibility rules are the same as on disk: a tag is never reused or given another type; a new field is
+//! optional, and its default means the old behaviour. `Hello` negotiates the version before any other message.
 //!
-//! Commands hold keys, so what carries them is wiped after use: octets are `Secret`s on both sides of a message.
+//! Commands contain keys, so buffers that carry them are held as `Secret` and wiped after use.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use crypto::Secret;
 use prost::Message;
 
 use super::{
-    Append, Appended, Ballot, BallotAnswer, LeaderProof, Reply, Request, TransferLeader, Transferred,
-    Unproposed,
+    Append, Appended, LeaderProof, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply,
+    TransferLeader, Transferred,
 };
 use crate::state::NodeId;
 use crate::store::codec::{LogIdMessage, MemberMessage, MembersMessage, PayloadMessage, VoteMessage};
@@ -20,10 +20,10 @@ use crate::store::snapshot::Meta;
 use crate::store::{Entry, LogId, Members, Payload, Peer, Vote};
 use crate::types::Integrity;
 
-/// A message, and which request it belongs to.
+/// A message and its request id.
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
-    /// Chosen by the dialling side, the same in the answer.
+    /// Chosen by the dialling side and echoed in the response.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(
@@ -39,7 +39,7 @@ pub enum Body {
     Hello(Hello),
     #[prost(message, tag = "3")]
     Welcome(Welcome),
-    /// Why the connection is of no use. Nothing follows.
+    /// The reason why the connection is refused. No message follows.
     #[prost(string, tag = "4")]
     Refused(String),
     #[prost(message, tag = "5")]
@@ -86,7 +86,7 @@ pub enum Body {
 
     #[prost(uint64, tag = "23")]
     Digest(u64),
-    /// Empty: that index is past.
+    /// Empty if the node has already applied later entries.
     #[prost(bytes = "vec", tag = "24")]
     DigestIs(Vec<u8>),
 }
@@ -94,10 +94,10 @@ pub enum Body {
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Nothing {}
 
-/// The first thing that the dialling side says.
+/// The first message of the dialling side.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Hello {
-    /// The protocol versions that it speaks.
+    /// The range of supported protocol versions.
     #[prost(uint32, tag = "1")]
     pub speaks_min: u32,
     #[prost(uint32, tag = "2")]
@@ -106,12 +106,12 @@ pub struct Hello {
     pub cluster: Vec<u8>,
     #[prost(uint64, tag = "4")]
     pub from: u64,
-    /// Whom it means to have dialled.
+    /// The node that the sender meant to dial.
     #[prost(uint64, tag = "5")]
     pub to: u64,
     #[prost(uint32, tag = "6")]
     pub lane: u32,
-    /// The highest cluster version that its program speaks.
+    /// The highest cluster version that the sender supports.
     #[prost(uint32, tag = "7")]
     pub speaks: u32,
 }
@@ -154,7 +154,7 @@ pub struct LeaderProofMessage {
     pub last: Option<LogIdMessage>,
 }
 
-/// Unverified without `era`, behind with `mark`.
+/// `Unverified` if `era` is absent; `Behind` if `mark` is present.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct IntegrityMessage {
     #[prost(uint64, optional, tag = "1")]
@@ -275,7 +275,7 @@ pub struct NotLeaderMessage {
     pub leader: Option<MemberMessage>,
 }
 
-/// A part of a snapshot. The first one says what it is of.
+/// A piece of a snapshot. The first one carries the metadata.
 #[derive(Clone, PartialEq, Message)]
 pub struct SnapshotPiece {
     #[prost(message, optional, tag = "1")]
@@ -299,7 +299,7 @@ pub struct SnapshotBegin {
     pub file_len: Option<u64>,
 }
 
-/// All pieces were sent: how many octets, and their SHA-256.
+/// The end of a snapshot, with the total length and the SHA-256 digest of its pieces.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SnapshotEnd {
     #[prost(uint64, tag = "1")]
@@ -308,27 +308,27 @@ pub struct SnapshotEnd {
     pub digest: Vec<u8>,
 }
 
-/// Octets that are no message, or the wrong one at this place.
+/// A malformed or unexpected message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Strange(pub &'static str);
+pub struct ProtocolError(pub &'static str);
 
 impl Frame {
     pub fn new(id: u64, body: Body) -> Frame {
         Frame { id, body: Some(body) }
     }
 
-    pub fn decode_wiping(octets: Secret) -> Result<(u64, Body), Strange> {
-        let frame = Frame::decode(octets.as_bytes()).map_err(|_| Strange("no message"))?;
-        Ok((frame.id, frame.body.ok_or(Strange("a message of an unknown kind"))?))
+    pub fn decode_wiping(bytes: Secret) -> Result<(u64, Body), ProtocolError> {
+        let frame = Frame::decode(bytes.as_bytes()).map_err(|_| ProtocolError("malformed message"))?;
+        Ok((frame.id, frame.body.ok_or(ProtocolError("unknown message type"))?))
     }
 
-    /// Takes what may hold keys along into holders that wipe.
+    /// Wipes the fields that may contain keys.
     pub fn wipe(self) {
         match self.body {
             Some(Body::Append(append)) => append.entries.into_iter().for_each(|entry| entry.payload.wipe()),
-            Some(Body::Propose(octets) | Body::Ask(octets) | Body::Answer(octets)) => {
-                drop(Secret::from(octets));
+            Some(Body::Propose(bytes) | Body::Ask(bytes) | Body::Answer(bytes)) => {
+                drop(Secret::from(bytes));
             }
             Some(Body::SnapshotPiece(piece)) => drop(Secret::from(piece.octets)),
             _ => {}
@@ -340,8 +340,8 @@ impl From<&Request> for Body {
     fn from(request: &Request) -> Body {
         match request {
             Request::Append(append) => Body::Append(append.into()),
-            Request::Vote(ballot) => Body::Vote(ballot.into()),
-            Request::PreVote(ballot) => Body::PreVote(ballot.into()),
+            Request::Vote(vote_request) => Body::Vote(vote_request.into()),
+            Request::PreVote(vote_request) => Body::PreVote(vote_request.into()),
             Request::TransferLeader(transfer) => Body::TransferLeader(TransferLeaderMessage {
                 from: transfer.from.into(),
                 to: transfer.to.0,
@@ -355,22 +355,22 @@ impl From<&Request> for Body {
 }
 
 impl TryFrom<Body> for Request {
-    type Error = Strange;
+    type Error = ProtocolError;
 
-    fn try_from(body: Body) -> Result<Request, Strange> {
+    fn try_from(body: Body) -> Result<Request, ProtocolError> {
         Ok(match body {
             Body::Append(append) => Request::Append(append.into()),
-            Body::Vote(ballot) => Request::Vote(ballot.into()),
-            Body::PreVote(ballot) => Request::PreVote(ballot.into()),
+            Body::Vote(vote_request) => Request::Vote(vote_request.into()),
+            Body::PreVote(vote_request) => Request::PreVote(vote_request.into()),
             Body::TransferLeader(transfer) => Request::TransferLeader(TransferLeader {
                 from: transfer.from.into(),
                 to: NodeId(transfer.to),
                 last: transfer.last.map(Into::into),
             }),
-            Body::Propose(octets) => Request::Propose(Arc::new(Secret::from(octets))),
+            Body::Propose(bytes) => Request::Propose(Arc::new(Secret::from(bytes))),
             Body::Barrier(Nothing {}) => Request::Barrier,
             Body::Digest(index) => Request::Digest(index),
-            _ => return Err(Strange("no request")),
+            _ => return Err(ProtocolError("the message is not a request")),
         })
     }
 }
@@ -413,7 +413,7 @@ impl From<&Reply> for Body {
             Reply::Proposed(outcome) => Body::Proposed(ProposedMessage {
                 kind: Some(match outcome {
                     Ok(index) => ProposedKind::At(*index),
-                    Err(Unproposed::NotLeader(leader)) => {
+                    Err(ProposalFailure::NotLeader(leader)) => {
                         let leader = leader.as_ref().map(|(node, peer)| MemberMessage {
                             id: node.0,
                             name: peer.name.clone(),
@@ -421,7 +421,7 @@ impl From<&Reply> for Body {
                         });
                         ProposedKind::NotLeader(NotLeaderMessage { leader })
                     }
-                    Err(Unproposed::Unknown) => ProposedKind::Unknown(Nothing {}),
+                    Err(ProposalFailure::Unknown) => ProposedKind::Unknown(Nothing {}),
                 }),
             }),
         }
@@ -429,10 +429,10 @@ impl From<&Reply> for Body {
 }
 
 impl TryFrom<Body> for Reply {
-    type Error = Strange;
+    type Error = ProtocolError;
 
-    fn try_from(body: Body) -> Result<Reply, Strange> {
-        const EMPTY: Strange = Strange("an answer of an unknown kind");
+    fn try_from(body: Body) -> Result<Reply, ProtocolError> {
+        const EMPTY: ProtocolError = ProtocolError("unknown response type");
         Ok(match body {
             Body::Appended(message) => Reply::Append(match message.kind.ok_or(EMPTY)? {
                 AppendedKind::All(Nothing {}) => Appended::All,
@@ -440,7 +440,7 @@ impl TryFrom<Body> for Reply {
                 AppendedKind::Conflict(Nothing {}) => Appended::Conflict,
                 AppendedKind::HigherVote(vote) => Appended::HigherVote(vote.into()),
             }),
-            Body::Voted(answer) => Reply::Vote(BallotAnswer {
+            Body::Voted(answer) => Reply::Vote(RequestVoteReply {
                 vote: answer.vote.into(),
                 granted: answer.granted,
                 last: answer.last.map(Into::into),
@@ -456,9 +456,9 @@ impl TryFrom<Body> for Reply {
                     actual: ids.actual.map(Into::into),
                 },
             }),
-            Body::DigestIs(octets) if octets.is_empty() => Reply::Digest(None),
-            Body::DigestIs(octets) => {
-                let digest = octets.try_into().map_err(|_| Strange("a digest of another length"))?;
+            Body::DigestIs(bytes) if bytes.is_empty() => Reply::Digest(None),
+            Body::DigestIs(bytes) => {
+                let digest = bytes.try_into().map_err(|_| ProtocolError("invalid digest length"))?;
                 Reply::Digest(Some(digest))
             }
             Body::Proposed(message) => Reply::Proposed(match message.kind.ok_or(EMPTY)? {
@@ -467,11 +467,11 @@ impl TryFrom<Body> for Reply {
                     let leader = leader.map(|member| {
                         (NodeId(member.id), Peer { name: member.name, address: member.address })
                     });
-                    Err(Unproposed::NotLeader(leader))
+                    Err(ProposalFailure::NotLeader(leader))
                 }
-                ProposedKind::Unknown(Nothing {}) => Err(Unproposed::Unknown),
+                ProposedKind::Unknown(Nothing {}) => Err(ProposalFailure::Unknown),
             }),
-            _ => return Err(Strange("the answer is to another question")),
+            _ => return Err(ProtocolError("the response does not match the request")),
         })
     }
 }
@@ -511,21 +511,21 @@ impl From<AppendMessage> for Append {
     }
 }
 
-impl From<&Ballot> for BallotMessage {
-    fn from(ballot: &Ballot) -> Self {
+impl From<&RequestVote> for BallotMessage {
+    fn from(vote_request: &RequestVote) -> Self {
         BallotMessage {
-            vote: ballot.vote.into(),
-            last: ballot.last.map(Into::into),
-            transfer: ballot.transfer,
-            marked: ballot.marked,
+            vote: vote_request.vote.into(),
+            last: vote_request.last.map(Into::into),
+            transfer: vote_request.transfer,
+            marked: vote_request.marked,
         }
     }
 }
 
-impl From<BallotMessage> for Ballot {
+impl From<BallotMessage> for RequestVote {
     fn from(message: BallotMessage) -> Self {
         let BallotMessage { vote, last, transfer, marked } = message;
-        Ballot { vote: vote.into(), last: last.map(Into::into), transfer, marked }
+        RequestVote { vote: vote.into(), last: last.map(Into::into), transfer, marked }
     }
 }
 

@@ -1,21 +1,20 @@
-//! What nodes say to each other, and where the links that carry it plug in.
+//! The messages between nodes, and the traits for the links that carry them.
 //!
 //! ```text
-//!   openraft ──> glue::network ──> Links::link(to, lane) ──> Link::call ~~~~> Cluster::serve ──> openraft
+//!   openraft ──> adapter::network ──> Links::link(to, lane) ──> Link::call ~~~~> Cluster::serve ──> openraft
 //!
-//!   tls       TlsLinks: connections to all members, warm; what the node sees of them
-//!     dial      one task a member and lane      wire      requests and answers on what was dialled
-//!     accept    who may come in, as what        serve     answers on what was accepted
-//!     snapshot  a snapshot, streamed            frame, message    what is on the wire
+//!   tls       TlsLinks: standing connections to all members, and their state
+//!     dial      one task per member and lane    wire      requests on outbound connections
+//!     accept    admits inbound connections      serve     responses on inbound connections
+//!     snapshot  snapshot streaming              frame, message    the wire format
 //!     activity  when a connection last delivered bytes
-//!     counters  what was refused, and why       descriptor    so that the others notice our end at once
-//!   peers     whom we reach, as a watched table
-//!   session   keys for datagrams, from the TLS sessions
-//!   pki       the certificates
+//!     counters  refusals by reason              descriptor    lets peers detect a process exit quickly
+//!   peers     reachability of each member, as a watched table
+//!   session   keys for datagrams, exported from the TLS sessions
 //! ```
 //!
-//! Plain values of our own. A `Links` hands out links that are warm already: openraft asks for one at every
-//! campaign, and an election must not wait for a handshake. No link means unreachable.
+//! The message types are independent of openraft. `Links` returns only established links, because openraft requests one
+//! for every campaign and an election must not wait for a handshake. A node without a link is unreachable.
 
 mod accept;
 mod activity;
@@ -34,11 +33,11 @@ mod tls;
 mod wire;
 
 pub use accept::{JoinHandler, JoinStream};
-pub use counters::{LinkCounters, Refused};
+pub use counters::{LinkCounters, LinkRefusal};
 pub(crate) use frame::APPEND_LEN_MAX;
 pub use peers::{LinkState, PeerLink, Peers};
 pub use session::Session;
-pub use tls::{ALPN_JOIN, AskHandler, TlsLinks};
+pub use tls::{ALPN_JOIN, PeerRpcHandler, TlsLinks};
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -61,18 +60,18 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The links of this node to the others.
 pub trait Links: Send + Sync + 'static {
-    /// The link to `to` for messages of `lane`, or `None` when there is none now.
+    /// Returns the link to `to` for `lane`, or `None` if it is not connected.
     fn link(&self, to: NodeId, peer: &Peer, lane: Lane) -> Option<Arc<dyn Link>>;
 
-    /// What this node shows and whom it trusts, for all connections from now on.
-    fn identify(&self, _: &Credentials) -> Result<(), PkiError> {
+    /// Sets the certificate and the trusted CA for all future connections.
+    fn set_credentials(&self, _: &Credentials) -> Result<(), PkiError> {
         Ok(())
     }
 
-    /// This node is a member from now on: connections may be made and served.
+    /// Starts making and serving connections, once this node is a member.
     fn attach(&self, _: Attachment) {}
 
-    /// This node stops, or is no member any more: all connections end, and nothing is accepted.
+    /// Closes all connections and stops accepting, when this node stops or leaves the cluster.
     fn detach(&self) {}
 }
 
@@ -95,47 +94,47 @@ pub trait Handler: Send + Sync + 'static {
     fn reachable_again(&self, node: NodeId) -> BoxFuture<'_, ()>;
 }
 
-/// What links need of the member that they serve.
+/// The context that the links need from the local member.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     pub id: ClusterId,
     pub node: NodeId,
-    pub roll: watch::Receiver<Roll>,
-    /// Answers what comes in.
+    pub membership: watch::Receiver<MemberMap>,
+    /// Serves inbound requests.
     pub cluster: Weak<dyn Handler>,
 }
 
 impl Attachment {
-    /// Whether a node with a good certificate may come in; else why not, as it is told.
-    pub fn belongs(&self, it: &Subject) -> Result<(), (Refused, String)> {
+    /// Checks whether a node with a valid certificate may connect. The error text is sent to that node.
+    pub fn authorize(&self, subject: &Subject) -> Result<(), (LinkRefusal, String)> {
         let state = self.cluster.upgrade().map(|cluster| cluster.state()).unwrap_or_default();
-        match state.members().get(it.node) {
-            // The roll may be a moment behind the state.
-            Some(member) if member.key == it.key => return Ok(()),
+        match state.members().get(subject.node) {
+            // The membership may briefly lag behind the state.
+            Some(member) if member.key == subject.key => return Ok(()),
             Some(_) => {
-                let why = format!("node {} has joined with another key", it.node);
-                return Err((Refused::OtherKey, why));
+                let why = format!("node {} joined with another key", subject.node);
+                return Err((LinkRefusal::OtherKey, why));
             }
             None => {}
         }
-        // Newly joined, this node learns from them who else is a member.
-        let roll = self.roll.borrow();
-        if roll.contains_key(&it.node) || !roll.contains_key(&self.node) {
+        // A node that has just joined learns the membership from its peers, so it accepts all of them.
+        let membership = self.membership.borrow();
+        if membership.contains_key(&subject.node) || !membership.contains_key(&self.node) {
             return Ok(());
         }
-        // Its id is the place in the log where it has joined, and this node has not got so far. It may lead by now: then there is
-        // nobody else to learn of it from.
-        if it.node.0 > state.applied() {
+        // A node id is the log index of the join, and this node has not applied that far. The peer may be the leader by
+        // now, and thus the only source of that entry.
+        if subject.node.0 > state.applied() {
             return Ok(());
         }
-        Err((Refused::NotMember, format!("node {} {REMOVED}", it.node)))
+        Err((LinkRefusal::NotMember, format!("node {} {REMOVED}", subject.node)))
     }
 }
 
-/// Who belongs to the cluster as far as this node knows, itself included, and where each one is.
-pub type Roll = Arc<BTreeMap<NodeId, Peer>>;
+/// The name and address of every member known to this node, including itself.
+pub type MemberMap = Arc<BTreeMap<NodeId, Peer>>;
 
-/// Messages that must not wait for each other travel on connections of their own.
+/// A class of messages with its own connection, to avoid head-of-line blocking between classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Entries.
@@ -143,14 +142,14 @@ pub enum Lane {
     /// Heartbeats and votes.
     Urgent,
     Snapshot,
-    /// What the nodes ask each other apart from Raft; see `TlsLinks::ask`.
-    Ask,
+    /// Node-to-node RPCs other than Raft's; see `TlsLinks::rpc`.
+    Rpc,
 }
 
 impl Lane {
-    const ALL: [Lane; 4] = [Lane::Append, Lane::Urgent, Lane::Snapshot, Lane::Ask];
+    const ALL: [Lane; 4] = [Lane::Append, Lane::Urgent, Lane::Snapshot, Lane::Rpc];
 
-    /// On the wire.
+    /// Returns the lane's number on the wire.
     fn number(self) -> u32 {
         self as u32 + 1
     }
@@ -163,57 +162,57 @@ impl Lane {
 pub trait Link: Send + Sync + 'static {
     fn call(&self, request: Request, within: Duration) -> BoxFuture<'_, Result<Reply, LinkError>>;
 
-    /// Sends a whole snapshot of the leader with `vote`; the receiver's vote when it is installed or refused.
+    /// Sends a snapshot as the leader with `vote`. Returns the receiver's vote once it has installed or refused it.
     fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> BoxFuture<'_, Result<Vote, LinkError>>;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
-    /// Nothing was sent. Wait before trying again.
+    /// Nothing was sent. Wait before retrying.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// It may have arrived. Try again at once.
+    /// The request may have arrived. Retry immediately.
     #[error("the connection failed: {0}")]
     Failed(String),
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     TimedOut,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
     Append(Append),
-    Vote(Ballot),
+    Vote(RequestVote),
     /// Asks whether a vote would be granted, and changes nothing.
-    PreVote(Ballot),
+    PreVote(RequestVote),
     TransferLeader(TransferLeader),
-    /// A command of another node, encoded.
+    /// An encoded command forwarded by another node.
     Propose(Arc<Secret>),
-    /// Writes an entry without meaning.
+    /// Writes a no-op entry.
     Barrier,
-    /// The digest of the state right after the entry at this index.
+    /// Requests the digest of the state directly after the entry at this index.
     Digest(u64),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Append(Appended),
-    Vote(BallotAnswer),
+    Vote(RequestVoteReply),
     TransferLeader(Transferred),
-    /// The index at which it was committed. What it did is found out where it is applied.
-    Proposed(Result<u64, Unproposed>),
-    /// `None`: that index is past.
+    /// The index at which the command was committed. The proposer learns the outcome by applying it.
+    Proposed(Result<u64, ProposalFailure>),
+    /// `None` if the node has already applied later entries.
     Digest(Option<[u8; 32]>),
 }
 
-/// Why a proposal of another node has no index.
+/// The reason why a forwarded proposal has no commit index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unproposed {
-    /// Nothing was appended. The leader, when it is known.
+pub enum ProposalFailure {
+    /// Nothing was appended. Contains the leader, if known.
     NotLeader(Option<(NodeId, Peer)>),
     Unknown,
 }
 
-/// Entries of a leader, or none: a heartbeat.
+/// An AppendEntries request; a heartbeat if `entries` is empty.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Append {
     pub vote: Vote,
@@ -229,7 +228,7 @@ pub struct Append {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderProof {
     pub sent_at: u64,
-    /// When the latest message was sent that a majority has acknowledged.
+    /// The send time of the latest message that a majority has acknowledged.
     pub confirmed_at: Option<u64>,
     /// The end of the sender's log.
     pub last: Option<LogId>,
@@ -238,30 +237,30 @@ pub struct LeaderProof {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appended {
     All,
-    /// Up to this entry.
+    /// Appended only up to this entry.
     Part(Option<LogId>),
-    /// `previous` is not there.
+    /// The log does not contain `previous`.
     Conflict,
-    /// Somebody has a higher vote.
+    /// The receiver has seen a higher vote.
     HigherVote(Vote),
 }
 
 /// A request for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ballot {
+pub struct RequestVote {
     pub vote: Vote,
     pub last: Option<LogId>,
-    /// The leader wants it so: its lease does not count.
+    /// The election is a leadership transfer, so the leader's lease is ignored.
     pub transfer: bool,
     /// The candidate's release keeps high-water marks.
     pub marked: bool,
 }
 
-impl Ballot {
-    /// A pre-vote that asks whether a new era would find a majority. Its term is above any real one.
-    pub(crate) fn poll(node: NodeId, last: Option<LogId>) -> Ballot {
+impl RequestVote {
+    /// Returns a pre-vote that asks whether a new era would find a majority. Its term is above any real one.
+    pub(crate) fn poll(node: NodeId, last: Option<LogId>) -> RequestVote {
         let vote = Vote { term: u64::MAX, node: node.0, committed: false };
-        Ballot { vote, last, transfer: false, marked: true }
+        RequestVote { vote, last, transfer: false, marked: true }
     }
 
     pub(crate) fn is_poll(&self) -> bool {
@@ -270,7 +269,7 @@ impl Ballot {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BallotAnswer {
+pub struct RequestVoteReply {
     pub vote: Vote,
     pub granted: bool,
     pub last: Option<LogId>,
@@ -292,7 +291,7 @@ pub enum Transferred {
     NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
-/// The links of a node that has none: a cluster of one member.
+/// `Links` without any connections, for a single-node cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoLinks;
 

@@ -1,13 +1,13 @@
-//! Whom this node reaches: a table that others watch, changed the moment that a connection is made or lost.
+//! The reachability of each member: a watched table that is updated as soon as a connection is made or lost.
 //!
 //! ```text
 //!           handshake done                connection closed, timed out
 //!   Down ───────────────────> Up ──────────────────────────────────────> Down
-//!     └──── nobody listens ──> Refused ──── anything else ────────────────^
+//!     └──── ECONNREFUSED ────> Refused ──── anything else ────────────────^
 //! ```
 //!
-//! `Refused` means that the host answers and says that no process listens there: after `Up` a strong hint that the
-//! process has ended. A firewall can forge it, so it proves nothing (DESIGN 6).
+//! `Refused` means that the host responds but no process listens on the port. After `Up`, this strongly suggests that
+//! the process has exited, but it is not proof, because a firewall can produce the same response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,19 +29,19 @@ pub enum LinkState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerLink {
     pub state: LinkState,
-    /// When it came to be in `state`.
+    /// The time of the last change of `state`.
     pub since: Instant,
     pub address: String,
-    /// Why it is not up, for people.
+    /// The reason why the link is not up, for display.
     pub why: Option<Arc<str>>,
 }
 
-/// What a member says to one that is none any more, at the end of its refusal.
+/// The suffix of the refusal sent to a removed member. Peers match this text, so it must not change.
 pub(super) const REMOVED: &str = "is no member any more";
 
 impl PeerLink {
-    /// The member at the other end, whose word its certificate proves, says that this node was removed.
-    pub fn says_removed(&self) -> bool {
+    /// Returns whether the authenticated peer reports that this node was removed.
+    pub fn reports_removal(&self) -> bool {
         self.state != LinkState::Up && self.why.as_deref().is_some_and(|why| why.ends_with(REMOVED))
     }
 }
@@ -49,22 +49,22 @@ impl PeerLink {
 pub type Peers = Arc<BTreeMap<NodeId, PeerLink>>;
 
 #[derive(Debug)]
-pub struct Board {
+pub struct PeerTable {
     peers: watch::Sender<Peers>,
 }
 
-impl Default for Board {
+impl Default for PeerTable {
     fn default() -> Self {
-        Board { peers: watch::Sender::new(Peers::default()) }
+        PeerTable { peers: watch::Sender::new(Peers::default()) }
     }
 }
 
-impl Board {
+impl PeerTable {
     pub fn watch(&self) -> watch::Receiver<Peers> {
         self.peers.subscribe()
     }
 
-    /// A member is dialled from now on, or at another address.
+    /// Adds a member, or updates its address.
     pub fn add(&self, node: NodeId, address: &str) {
         self.change(|peers| {
             let link = peers.entry(node).or_insert_with(|| PeerLink {
@@ -82,7 +82,7 @@ impl Board {
         self.change(|peers| peers.remove(&node).is_some());
     }
 
-    /// True when that is news. `since` stays when the state does.
+    /// Updates a link and returns whether it changed. `since` changes only with the state.
     pub fn set(&self, node: NodeId, state: LinkState, why: Option<&str>) -> bool {
         self.change(|peers| {
             let Some(link) = peers.get_mut(&node) else { return false };
@@ -108,20 +108,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watchers_are_told_of_changes_and_of_nothing_else() {
-        let board = Board::default();
-        let mut seen = board.watch();
-        board.add(NodeId(2), "127.0.0.1:1");
+    fn watchers_are_notified_only_of_changes() {
+        let table = PeerTable::default();
+        let mut seen = table.watch();
+        table.add(NodeId(2), "127.0.0.1:1");
         assert!(seen.has_changed().unwrap());
         let since = seen.borrow_and_update()[&NodeId(2)].since;
-        board.set(NodeId(2), LinkState::Down, Some("not connected yet"));
-        board.set(NodeId(3), LinkState::Up, None);
+        table.set(NodeId(2), LinkState::Down, Some("not connected yet"));
+        table.set(NodeId(3), LinkState::Up, None);
         assert!(!seen.has_changed().unwrap());
-        board.set(NodeId(2), LinkState::Down, Some("timed out"));
+        table.set(NodeId(2), LinkState::Down, Some("timed out"));
         assert_eq!(seen.borrow_and_update()[&NodeId(2)].since, since, "the state is the same");
-        board.set(NodeId(2), LinkState::Up, None);
+        table.set(NodeId(2), LinkState::Up, None);
         assert_eq!(seen.borrow_and_update()[&NodeId(2)].state, LinkState::Up);
-        board.remove(NodeId(2));
+        table.remove(NodeId(2));
         assert!(seen.borrow_and_update().is_empty());
     }
 }

@@ -1,7 +1,7 @@
-//! A connection that another member dialled: its requests are answered, many at a time, each when it is ready.
+//! Serves an inbound connection from a member. Requests run concurrently and are answered as they complete.
 //!
-//! A member is trusted to mean well, not to be without faults: frames are bounded, the requests under way too, and
-//! what cannot be understood ends the connection and is counted.
+//! A member is assumed to be honest but possibly faulty: frame sizes and in-flight requests are bounded, and a
+//! malformed message is counted and closes the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,122 +13,122 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::server::TlsStream;
 
 use super::activity::Activity;
-use super::counters::Refused;
+use super::counters::LinkRefusal;
 use super::frame::{self, FrameError, len_max};
-use super::message::{Body, Frame, Nothing, Strange};
+use super::message::{Body, Frame, Nothing, ProtocolError};
 use super::snapshot::Incoming;
-use super::tls::Shared;
+use super::tls::LinksContext;
 use super::wire::{self, NO_REQUEST};
 use super::{Lane, Request};
 use crate::state::NodeId;
 
-/// Requests of one connection under way at a time; the next one is read when one of them is answered.
-const UNDER_WAY_MAX: usize = 256;
+/// In-flight requests per connection. At the limit, reading pauses until one completes.
+const IN_FLIGHT_MAX: usize = 256;
 
-/// Answers that wait to be written.
-const ANSWERS_MAX: usize = 256;
+/// Responses queued for writing.
+const RESPONSES_MAX: usize = 256;
 
-/// Until the connection ends.
-pub async fn serve(shared: &Arc<Shared>, stream: TlsStream<TcpStream>, node: NodeId, lane: Lane) {
-    let Some(ended) = shared.accepted(node, lane) else { return };
+/// Serves requests until the connection closes.
+pub async fn serve(shared: &Arc<LinksContext>, stream: TlsStream<TcpStream>, node: NodeId, lane: Lane) {
+    let Some(ended) = shared.register_inbound(node, lane) else { return };
     let (read, mut write) = tokio::io::split(stream);
-    let (answers, mut queue) = mpsc::channel(ANSWERS_MAX);
-    let keepalives = keep_alive(answers.clone(), lane, shared.pace.bulk.ask_after);
-    let mut servant = Servant {
+    let (responses, mut queue) = mpsc::channel(RESPONSES_MAX);
+    let keepalives = keep_alive(responses.clone(), lane, shared.timing.bulk.ping_interval);
+    let mut server = ConnectionServer {
         shared: shared.clone(),
         node,
         lane,
-        answers,
-        under_way: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+        responses,
+        in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         incoming: None,
     };
     let error = tokio::select! {
-        error = servant.read_all(read) => error,
+        error = server.read_all(read) => error,
         ended = keepalives, if lane != Lane::Urgent => ended,
-        why = wire::write_all(&mut write, &mut queue) => Ended::Io(why),
-        _ = ended => Ended::Io("replaced".into()),
+        why = wire::write_all(&mut write, &mut queue) => CloseReason::Io(why),
+        _ = ended => CloseReason::Io("replaced".into()),
     };
     match error {
-        Ended::Fault(why) => shared.refuse_member(Refused::Frame, node, &why),
-        Ended::Io(why) => tracing::debug!(%node, ?lane, %why, "an accepted connection ended"),
+        CloseReason::Protocol(why) => shared.refuse_member(LinkRefusal::Frame, node, &why),
+        CloseReason::Io(why) => tracing::debug!(%node, ?lane, %why, "inbound connection closed"),
     }
 }
 
 /// Sends unsolicited pongs. The peer's pings wait behind its long frames, so on a slow link it would otherwise receive
 /// nothing and close the connection in the middle of a transfer.
-async fn keep_alive(answers: mpsc::Sender<Secret>, lane: Lane, every: Duration) -> Ended {
+async fn keep_alive(responses: mpsc::Sender<Secret>, lane: Lane, every: Duration) -> CloseReason {
     loop {
         tokio::time::sleep(every).await;
-        send(&answers, lane, NO_REQUEST, Body::Pong(Nothing {})).await;
+        send(&responses, lane, NO_REQUEST, Body::Pong(Nothing {})).await;
     }
 }
 
-enum Ended {
+enum CloseReason {
     Io(String),
-    /// The other end did what it must not.
-    Fault(String),
+    /// The peer violated the protocol.
+    Protocol(String),
 }
 
-impl From<FrameError> for Ended {
-    fn from(error: FrameError) -> Ended {
+impl From<FrameError> for CloseReason {
+    fn from(error: FrameError) -> CloseReason {
         match error {
-            FrameError::Closed | FrameError::Io(_) => Ended::Io(error.to_string()),
-            FrameError::TooLong { .. } | FrameError::Strange(_) => Ended::Fault(error.to_string()),
+            FrameError::Closed | FrameError::Io(_) => CloseReason::Io(error.to_string()),
+            FrameError::TooLong { .. } | FrameError::Protocol(_) => CloseReason::Protocol(error.to_string()),
         }
     }
 }
 
-impl From<Strange> for Ended {
-    fn from(strange: Strange) -> Ended {
-        Ended::Fault(strange.to_string())
+impl From<ProtocolError> for CloseReason {
+    fn from(error: ProtocolError) -> CloseReason {
+        CloseReason::Protocol(error.to_string())
     }
 }
 
-struct Servant {
-    shared: Arc<Shared>,
+struct ConnectionServer {
+    shared: Arc<LinksContext>,
     node: NodeId,
     lane: Lane,
-    answers: mpsc::Sender<Secret>,
-    under_way: Arc<Semaphore>,
-    /// The snapshot that is being received, and its request.
+    responses: mpsc::Sender<Secret>,
+    in_flight: Arc<Semaphore>,
+    /// The snapshot being received, with its request id.
     incoming: Option<(u64, Incoming)>,
 }
 
-impl Servant {
-    async fn read_all(&mut self, stream: impl AsyncRead + Unpin) -> Ended {
-        let activity = Activity::begin();
+impl ConnectionServer {
+    async fn read_all(&mut self, stream: impl AsyncRead + Unpin) -> CloseReason {
+        let activity = Activity::start();
         let mut stream = activity.track(stream);
         loop {
-            // The time spent on the previous frame is not the peer's silence.
+            // Time spent handling the previous frame does not count as idle time.
             activity.touch();
             let read = tokio::select! {
                 biased;
                 read = frame::read(&mut stream, len_max(self.lane)) => read,
-                () = activity.idle_for(self.shared.pace.silence_max) => return Ended::Io("silent".into()),
+                () = activity.idle_for(self.shared.timing.idle_timeout) => return CloseReason::Io("silent".into()),
             };
-            let taken = match read {
-                Ok((id, body)) => self.take(id, body).await,
+            let handled = match read {
+                Ok((id, body)) => self.handle_frame(id, body).await,
                 Err(error) => Err(error.into()),
             };
-            if let Err(ended) = taken {
+            if let Err(ended) = handled {
                 return ended;
             }
         }
     }
 
-    async fn take(&mut self, id: u64, body: Body) -> Result<(), Ended> {
+    async fn handle_frame(&mut self, id: u64, body: Body) -> Result<(), CloseReason> {
         match body {
             Body::Ping(Nothing {}) => {
-                self.answer(id, Body::Pong(Nothing {})).await;
+                self.respond(id, Body::Pong(Nothing {})).await;
                 self.discard_abandoned_snapshot().await;
                 Ok(())
             }
             Body::SnapshotPiece(_) | Body::SnapshotEnd(_) if self.lane != Lane::Snapshot => {
-                Err(Strange("a snapshot on the wrong lane").into())
+                Err(ProtocolError("a snapshot on the wrong lane").into())
             }
-            Body::SnapshotPiece(_) | Body::SnapshotEnd(_) => self.take_snapshot(id, body).await,
-            Body::Ask(octets) => {
-                self.in_background(id, self.shared.answer(self.node, octets)).await;
+            Body::SnapshotPiece(_) | Body::SnapshotEnd(_) => self.handle_snapshot(id, body).await,
+            Body::Ask(bytes) => {
+                self.in_background(id, self.shared.handle_rpc(self.node, bytes)).await;
                 Ok(())
             }
             body => {
@@ -136,7 +136,7 @@ impl Servant {
                 let cluster = self.shared.cluster();
                 let serve = async move {
                     match cluster {
-                        None => Body::Failed("it is being stopped".into()),
+                        None => Body::Failed("the node is shutting down".into()),
                         Some(cluster) => match cluster.serve(request).await {
                             Ok(reply) => Body::from(&reply),
                             Err(why) => Body::Failed(why),
@@ -151,33 +151,33 @@ impl Servant {
 
     /// A leader that loses its term stops sending without notice, and its connection stays up.
     async fn discard_abandoned_snapshot(&mut self) {
-        let limit = self.shared.pace.silence_max;
+        let limit = self.shared.timing.idle_timeout;
         if let Some((id, _)) = self.incoming.take_if(|(_, incoming)| incoming.idle() >= limit) {
             tracing::warn!(node = %self.node, "incomplete snapshot discarded: the sender stopped");
-            self.answer(id, Body::Failed("the snapshot transfer stalled".into())).await;
+            self.respond(id, Body::Failed("the snapshot transfer stalled".into())).await;
         }
     }
 
-    /// Pieces are taken one after the other: the connection waits while the disk is slow. The end is in the background.
-    async fn take_snapshot(&mut self, id: u64, body: Body) -> Result<(), Ended> {
+    /// Handles pieces sequentially, so a slow disk applies backpressure. The installation runs in the background.
+    async fn handle_snapshot(&mut self, id: u64, body: Body) -> Result<(), CloseReason> {
         let Some(cluster) = self.shared.cluster() else {
-            self.answer(id, Body::Failed("it is being stopped".into())).await;
+            self.respond(id, Body::Failed("the node is shutting down".into())).await;
             return Ok(());
         };
         match body {
             Body::SnapshotPiece(piece) => {
                 if let Some(begin) = piece.begin {
-                    // One that was broken off before this one is forgotten with it.
+                    // This discards any earlier, incomplete snapshot.
                     self.incoming = Some((id, Incoming::begin(begin, &*cluster)));
                 }
                 match self.incoming.as_mut().filter(|(current, _)| *current == id) {
-                    // The rest of one that was refused.
+                    // The remainder of a refused snapshot.
                     None => {}
                     Some((_, incoming)) => {
-                        if !incoming.take(piece.octets).await
+                        if !incoming.push(piece.octets).await
                             && let Some((_, incoming)) = self.incoming.take()
                         {
-                            self.answer(id, Body::Failed(incoming.why().await)).await;
+                            self.respond(id, Body::Failed(incoming.into_error().await)).await;
                         }
                     }
                 }
@@ -193,31 +193,31 @@ impl Servant {
                     self.in_background(id, install).await;
                 }
             }
-            _ => return Err(Strange("no part of a snapshot").into()),
+            _ => return Err(ProtocolError("the message is not part of a snapshot").into()),
         }
         Ok(())
     }
 
     async fn in_background(&self, id: u64, work: impl Future<Output = Body> + Send + 'static) {
-        let Ok(permit) = self.under_way.clone().acquire_owned().await else { return };
-        let (answers, lane) = (self.answers.clone(), self.lane);
+        let Ok(permit) = self.in_flight.clone().acquire_owned().await else { return };
+        let (responses, lane) = (self.responses.clone(), self.lane);
         tokio::spawn(async move {
-            send(&answers, lane, id, work.await).await;
+            send(&responses, lane, id, work.await).await;
             drop(permit);
         });
     }
 
-    async fn answer(&self, id: u64, body: Body) {
-        send(&self.answers, self.lane, id, body).await;
+    async fn respond(&self, id: u64, body: Body) {
+        send(&self.responses, self.lane, id, body).await;
     }
 }
 
-async fn send(answers: &mpsc::Sender<Secret>, lane: Lane, id: u64, body: Body) {
-    let too_long = || Body::Failed("the answer is longer than a frame may be".into());
-    let octets = frame::encode(Frame::new(id, body), len_max(lane))
+async fn send(responses: &mpsc::Sender<Secret>, lane: Lane, id: u64, body: Body) {
+    let too_long = || Body::Failed("the response exceeds the frame size limit".into());
+    let bytes = frame::encode(Frame::new(id, body), len_max(lane))
         .or_else(|| frame::encode(Frame::new(id, too_long()), len_max(lane)));
-    if let Some(octets) = octets {
-        // Nobody waits for it when the connection has ended.
-        let _ = answers.send(octets).await;
+    if let Some(bytes) = bytes {
+        // Sending fails only if the connection has closed.
+        let _ = responses.send(bytes).await;
     }
 }

@@ -1,12 +1,12 @@
-//! Keys for datagrams between two nodes, taken from their TLS sessions (RFC 8446, 7.5; RFC 5705).
+//! Keys for datagrams between two nodes, exported from their TLS sessions (RFC 8446, 7.5; RFC 5705).
 //!
 //! ```text
-//!   A dials B, urgent lane:   A: session_to(B)  ── seals what A sends to B
-//!                             B: session(id)    ── opens what came from A
+//!   A dials B, urgent lane:   A: session_to(B)  ── seals datagrams to B
+//!                             B: session(id)    ── opens datagrams from A
 //! ```
 //!
-//! A session outlives its connection: a datagram must not fail because a TCP connection is being replaced. What A
-//! seals with is replaced by its next dial; B keeps the last few of each node, and none of a node that was removed.
+//! A session outlives its connection, so that datagrams still work while TCP reconnects. A replaces its session with
+//! each dial. B keeps the last few sessions of each node, and drops those of a removed node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -16,19 +16,18 @@ use crypto::Secret;
 
 use crate::state::NodeId;
 
-/// Octets of a session's key.
+/// The length of a session key, in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// Sessions of one node that are kept to open its datagrams with: one per dial, so one, and a few that a flapping
-/// connection has left.
+/// The number of inbound sessions kept per node: the current one, and a few from a flapping connection.
 const KEPT_PER_NODE: usize = 4;
 
-/// One direction between two nodes.
+/// The datagram key for one direction between two nodes.
 #[derive(PartialEq, Eq)]
 pub struct Session {
-    /// Public: names the session in each datagram.
+    /// The public identifier that each datagram carries.
     pub id: u64,
-    /// Who seals with it.
+    /// The sending node.
     pub node: NodeId,
     pub key: Secret,
 }
@@ -48,7 +47,7 @@ struct Table {
 }
 
 impl Session {
-    /// What both ends export, cut up.
+    /// Splits exported keying material into the id and the key.
     pub fn new(node: NodeId, exported: &[u8; 8 + KEY_LEN]) -> Session {
         let (id, key) = exported.split_at(8);
         let id = id.iter().fold(0, |id, octet| id << 8 | u64::from(*octet));
@@ -57,23 +56,23 @@ impl Session {
 }
 
 impl Sessions {
-    /// To seal with.
+    /// Returns the session for sealing datagrams to `node`.
     pub fn to(&self, node: NodeId) -> Option<Arc<Session>> {
         self.table().to.get(&node).cloned()
     }
 
-    /// To open with.
+    /// Returns the session for opening datagrams with this id.
     pub fn from(&self, id: u64) -> Option<Arc<Session>> {
         self.table().from.get(&id).cloned()
     }
 
-    /// This node has dialled `to`.
-    pub fn dialled(&self, to: NodeId, session: Session) {
+    /// Sets the outbound session after this node has dialled `to`.
+    pub fn set_outbound(&self, to: NodeId, session: Session) {
         self.table().to.insert(to, Arc::new(session));
     }
 
-    /// `session.node` has dialled this node.
-    pub fn accepted(&self, session: Session) {
+    /// Adds an inbound session after `session.node` has dialled this node.
+    pub fn add_inbound(&self, session: Session) {
         let mut table = self.table();
         let order = table.order.entry(session.node).or_default();
         order.push(session.id);
@@ -84,7 +83,7 @@ impl Sessions {
         }
     }
 
-    /// A node was removed: none of its datagrams is opened any more.
+    /// Drops all sessions of a removed node, so that its datagrams are rejected.
     pub fn forget(&self, node: NodeId) {
         let mut table = self.table();
         table.to.remove(&node);
@@ -94,7 +93,7 @@ impl Sessions {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Each change leaves a whole table behind, also one that was cut short.
+        // The table stays usable even if a change was interrupted by a panic.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -119,9 +118,9 @@ mod tests {
     fn the_last_few_sessions_of_each_node_are_kept() {
         let sessions = Sessions::default();
         for id in 0..6 {
-            sessions.accepted(session(1, id));
+            sessions.add_inbound(session(1, id));
         }
-        sessions.accepted(session(2, 0));
+        sessions.add_inbound(session(2, 0));
         let kept: Vec<u8> = (0..6).filter(|&id| sessions.from(0x100 | u64::from(id)).is_some()).collect();
         assert_eq!(kept, [2, 3, 4, 5]);
         assert_eq!(sessions.from(0x200).unwrap().node, NodeId(2));
@@ -130,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn a_dial_replaces_what_is_sealed_with() {
+    fn dial_replaces_outbound_session() {
         let sessions = Sessions::default();
         assert!(sessions.to(NodeId(2)).is_none());
-        sessions.dialled(NodeId(2), session(1, 7));
-        sessions.dialled(NodeId(2), session(1, 8));
+        sessions.set_outbound(NodeId(2), session(1, 7));
+        sessions.set_outbound(NodeId(2), session(1, 8));
         assert_eq!(sessions.to(NodeId(2)).unwrap().id, 0x108);
         assert!(!format!("{:?}", sessions.to(NodeId(2))).contains("8, 8"));
         sessions.forget(NodeId(2));

@@ -1,12 +1,12 @@
-//! A snapshot on its way from the leader to a node that was away too long.
+//! Transfers a snapshot from the leader to a node that lags behind the retained log.
 //!
 //! ```text
-//!   leader: file ─ unseal ─> pieces of 8 KiB ~~~ own connection ~~~> seal anew ─> file ─ verified ─> Raft
+//!   leader: file ─ unseal ─> pieces of 8 KiB ~~~ own connection ~~~> reseal ─> file ─ verified ─> Raft
 //! ```
 //!
-//! Streamed on both sides: a piece is read when the one before it has gone out, and taken when it is on its way to the
-//! disk. At the end both sides compare length and digest, and the receiver reads the whole state once before Raft hears
-//! of it: a broken snapshot is refused and the node goes on as it was.
+//! Both sides stream, with a bounded queue of pieces between the disk and the connection. At the end, the receiver
+//! compares the length and digest and decodes the whole state before passing it to Raft. A corrupt snapshot is refused
+//! and leaves the node unchanged.
 //!
 //! The transfer has no deadline, and it cannot be resumed. The sender paces it in bursts: unpaced TCP fills the queue of a
 //! slow link, which delays heartbeats until an election cancels the transfer.
@@ -34,17 +34,17 @@ const PIECE_LEN: usize = 8 * 1024;
 /// Pieces in the largest burst.
 const BURST_MAX: u32 = 512;
 
-/// Pieces between the disk and the connection.
+/// The number of pieces buffered between the disk and the connection.
 const PIECES_AHEAD: usize = 32;
 
-/// What both sides compute over the pieces: a chain, so it needs nothing but the last value.
+/// The running length and chained digest of the pieces, computed by both sides.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Sum {
+struct Checksum {
     length: u64,
     digest: [u8; 32],
 }
 
-impl Sum {
+impl Checksum {
     fn add(&mut self, piece: &[u8]) {
         self.length += piece.len() as u64;
         self.digest = sha256(&[&self.digest, piece]);
@@ -55,27 +55,28 @@ impl Sum {
     }
 }
 
-/// Sends all of it and waits until it is installed; the receiver's vote. One burst occupies the link for about `burst_time`.
+/// Sends a snapshot, waits until it is installed, and returns the receiver's vote. One burst occupies the link for
+/// about `burst_time`.
 pub async fn send(
     wire: &Wire,
     vote: Vote,
     file: SnapshotFile,
     burst_time: Duration,
 ) -> Result<Vote, LinkError> {
-    let (id, mut answer) = wire.expect()?;
-    let answer = tokio::select! {
-        // Before the end it can only be a refusal.
-        early = &mut answer => early,
+    let (id, mut response) = wire.register_request()?;
+    let response = tokio::select! {
+        // A response before the last piece can only be a refusal.
+        early = &mut response => early,
         sent = send_pieces(wire, id, vote, file, burst_time) => {
-            sent.inspect_err(|_| wire.forget(id))?;
-            answer.await
+            sent.inspect_err(|_| wire.cancel_request(id))?;
+            response.await
         }
     };
-    match answer {
+    match response {
         Ok(Body::SnapshotTaken(vote)) => Ok(vote.into()),
         Ok(Body::Failed(why)) => Err(LinkError::Failed(why)),
-        Ok(_) => Err(LinkError::Failed("the answer is to another question".into())),
-        Err(_) => Err(LinkError::Failed(wire.why_ended())),
+        Ok(_) => Err(LinkError::Failed("the response does not match the request".into())),
+        Err(_) => Err(LinkError::Failed(wire.close_reason())),
     }
 }
 
@@ -86,17 +87,17 @@ async fn send_pieces(
     file: SnapshotFile,
     burst_time: Duration,
 ) -> Result<(), LinkError> {
-    let unreadable = |error| LinkError::Failed(format!("the snapshot cannot be read: {error}"));
+    let unreadable = |error| LinkError::Failed(format!("cannot read the snapshot: {error}"));
     let file_len = Some(file.file_len().map_err(unreadable)?);
     let mut begin = Some(SnapshotBegin { file_len, ..SnapshotBegin::new(vote, &file.meta) });
     let (pieces, mut ahead) = mpsc::channel(PIECES_AHEAD);
     tokio::task::spawn_blocking(move || read_pieces(&file, &pieces));
-    let (mut sum, mut burst) = (Sum::default(), 1);
+    let (mut sum, mut burst) = (Checksum::default(), 1);
     loop {
         // Measured for each burst, so that distance and other traffic do not shrink the next one.
-        let begun = Instant::now();
+        let started = Instant::now();
         wire.round_trip().await?;
-        let latency = begun.elapsed();
+        let latency = started.elapsed();
         for _ in 0..burst {
             let Some(octets) = ahead.recv().await.transpose().map_err(unreadable)? else {
                 return wire.send(id, Body::SnapshotEnd(sum.end())).await;
@@ -105,7 +106,7 @@ async fn send_pieces(
             wire.send(id, Body::SnapshotPiece(SnapshotPiece { begin: begin.take(), octets })).await?;
         }
         wire.round_trip().await?;
-        burst = next_burst(burst, begun.elapsed().saturating_sub(2 * latency), burst_time);
+        burst = next_burst(burst, started.elapsed().saturating_sub(2 * latency), burst_time);
     }
 }
 
@@ -115,7 +116,8 @@ fn next_burst(pieces: u32, took: Duration, target: Duration) -> u32 {
     (scaled as u32).clamp(1, BURST_MAX)
 }
 
-/// At least one piece, of an empty file too: the first one says what it is of.
+/// Reads the file into `pieces`. Sends at least one piece, even for an empty file, because the first carries the
+/// metadata.
 fn read_pieces(file: &SnapshotFile, pieces: &mpsc::Sender<io::Result<Vec<u8>>>) {
     let sent = (|| {
         let mut reader = file.reader()?;
@@ -123,7 +125,7 @@ fn read_pieces(file: &SnapshotFile, pieces: &mpsc::Sender<io::Result<Vec<u8>>>) 
             let mut octets = Vec::with_capacity(PIECE_LEN);
             reader.by_ref().take(PIECE_LEN as u64).read_to_end(&mut octets)?;
             let last = octets.len() < PIECE_LEN;
-            // An error means that nobody sends it any more.
+            // An error means that the transfer was cancelled.
             if pieces.blocking_send(Ok(octets)).is_err() || last {
                 return Ok(());
             }
@@ -137,8 +139,8 @@ fn read_pieces(file: &SnapshotFile, pieces: &mpsc::Sender<io::Result<Vec<u8>>>) 
 /// A snapshot that is being received.
 pub struct Incoming {
     vote: Vote,
-    sum: Sum,
-    /// An empty one is the end.
+    sum: Checksum,
+    /// `None` marks the end.
     pieces: mpsc::Sender<Option<Secret>>,
     written: JoinHandle<Result<SnapshotFile, StoreError>>,
     progress: Arc<Transfer>,
@@ -152,16 +154,16 @@ impl Incoming {
         let (vote, meta) = begin.into_parts();
         let (pieces, queue) = mpsc::channel(PIECES_AHEAD);
         let written = tokio::task::spawn_blocking(move || write_pieces(meta, queue, &snapshots));
-        Incoming { vote, sum: Sum::default(), pieces, written, progress, last_piece: Instant::now() }
+        Incoming { vote, sum: Checksum::default(), pieces, written, progress, last_piece: Instant::now() }
     }
 
-    /// The time since the last piece.
+    /// Returns the time since the last piece.
     pub fn idle(&self) -> Duration {
         self.last_piece.elapsed()
     }
 
-    /// False when it cannot be written; `install` tells why.
-    pub async fn take(&mut self, octets: Vec<u8>) -> bool {
+    /// Queues a piece for writing. Returns false if writing has failed; `into_error` returns the reason.
+    pub async fn push(&mut self, octets: Vec<u8>) -> bool {
         self.sum.add(&octets);
         self.progress.set_received(self.sum.length);
         let queued = self.pieces.send(Some(Secret::from(octets))).await.is_ok();
@@ -169,12 +171,12 @@ impl Incoming {
         queued
     }
 
-    /// All pieces are there, if what the sender says fits them.
+    /// Verifies the received pieces against `end` and installs the snapshot.
     pub async fn install(self, end: SnapshotEnd, cluster: Arc<dyn Handler>) -> Result<Vote, String> {
         if self.sum.end() != end {
-            return Err("the snapshot did not arrive whole".into());
+            return Err("the snapshot is incomplete or corrupt".into());
         }
-        // When it is gone the writing has failed, and says so below.
+        // If the writer is gone, it has failed, and its error is returned below.
         let _ = self.pieces.send(None).await;
         drop(self.pieces);
         let file = match self.written.await {
@@ -187,11 +189,11 @@ impl Incoming {
         cluster.install_snapshot(self.vote, file).await
     }
 
-    /// Why it could not be written.
-    pub async fn why(self) -> String {
+    /// Returns the reason why the snapshot could not be written.
+    pub async fn into_error(self) -> String {
         drop(self.pieces);
         match self.written.await {
-            Ok(Ok(_)) => "it was cut short".into(),
+            Ok(Ok(_)) => "the snapshot was truncated".into(),
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         }
@@ -207,7 +209,7 @@ fn write_pieces(
     snapshots.receive(meta, &mut pieces)
 }
 
-/// The pieces as one stream of octets, which ends with an error unless its end was told.
+/// A reader over the pieces. It fails if the queue closes before the end marker.
 struct Pieces {
     queue: mpsc::Receiver<Option<Secret>>,
     piece: Secret,
@@ -221,7 +223,12 @@ impl Read for Pieces {
             match self.queue.blocking_recv() {
                 Some(Some(piece)) => (self.piece, self.at) = (piece, 0),
                 Some(None) => self.ended = true,
-                None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the sender gave up")),
+                None => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::UnexpectedEof,
+                        "the sender aborted the transfer",
+                    ));
+                }
             }
         }
         let length = out.len().min(self.piece.len() - self.at);

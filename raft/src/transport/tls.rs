@@ -1,13 +1,13 @@
 //! `TlsLinks`: this node's connections to all other members, over mutual TLS 1.3.
 //!
 //! ```text
-//!   bind ─> identify (certificate) ─┬─> listens: members, newcomers
-//!           attach (member) ────────┴─> follows the roll: four connections to each other member, one a lane
-//!   detach ─> all ends
+//!   bind ─> set_credentials ─┬─> accepts members and joining nodes
+//!           attach ──────────┴─> follows the membership: one connection per lane to each other member
+//!   detach ─> closes everything
 //! ```
 //!
-//! Each node dials each other one, so between two there are eight connections: on those that it dialled a node asks, on
-//! those that it accepted it answers. All of them are up before they are needed.
+//! Each node dials every other node on four lanes, so each pair has eight connections. A node sends requests on the
+//! connections that it dialled and responds on those that it accepted. All are established in advance.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -22,60 +22,62 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::counters::{LinkCounters, Refused};
+use super::counters::{LinkCounters, LinkRefusal};
 use super::descriptor::raise_listener;
 use super::message::Body;
-use super::peers::{Board, LinkState, Peers};
+use super::peers::{LinkState, PeerTable, Peers};
 use super::session::{KEY_LEN, Session, Sessions};
 use super::wire::{Liveness, Wire};
-use super::{Attachment, BoxFuture, Handler, JoinHandler, Lane, Link, LinkError, Links, Roll, accept, dial};
+use super::{
+    Attachment, BoxFuture, Handler, JoinHandler, Lane, Link, LinkError, Links, MemberMap, accept, dial,
+};
 use crate::pki::{Credentials, PkiError, Subject};
 use crate::state::NodeId;
 use crate::store::Peer;
 use crate::timing::Timing;
 
-/// What members speak with each other, and what newcomers speak (RFC 7301).
+/// The ALPN identifiers (RFC 7301) for members and for joining nodes.
 pub const ALPN_MEMBER: &[u8] = b"pontoon/1";
 pub const ALPN_JOIN: &[u8] = b"pontoon-join/1";
 
-/// Of the messages behind the greeting.
+/// The version of the protocol that follows the greeting.
 pub const VERSION: u32 = 1;
 
-/// Of the keys for datagrams (RFC 8446, 7.5).
+/// The exporter label for datagram keys (RFC 8446, 7.5).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-pontoon-datagrams";
 
-/// Answers what other nodes ask: who asks, what, and the answer. What the octets mean is the node's business.
-pub type AskHandler = Arc<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
+/// A handler that maps the sender and payload of an RPC to its response. The payloads are opaque to this crate.
+pub type PeerRpcHandler = Arc<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
-/// A handle; clones are of the same links.
+/// A handle to this node's links. Clones share the same connections.
 #[derive(Clone)]
 pub struct TlsLinks {
-    shared: Arc<Shared>,
+    shared: Arc<LinksContext>,
 }
 
-/// How long what may take, from Raft's times.
+/// The timeouts of the links, derived from Raft's timing.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct LinkTiming {
     pub connect: Duration,
     pub handshake: Duration,
-    /// Of the urgent lane: its end is how others learn that a member is gone.
+    /// For the urgent lane, whose closure signals that a member is gone.
     pub urgent: Liveness,
-    /// Of the others, where an answer may wait behind a long frame.
+    /// For the other lanes, where a response may be queued behind a long frame.
     pub bulk: Liveness,
-    /// An accepted connection is given up after so much silence; the dialling side is never so silent.
-    pub silence_max: Duration,
-    /// How long one burst of a snapshot may occupy the link.
+    /// The idle time after which an inbound connection is closed. A live dialling side pings more often.
+    pub idle_timeout: Duration,
+    /// The time for which one burst of a snapshot may occupy the link.
     pub burst: Duration,
 }
 
-impl Pace {
-    fn of(timing: &Timing) -> Pace {
-        Pace {
+impl LinkTiming {
+    fn new(timing: &Timing) -> LinkTiming {
+        LinkTiming {
             connect: 2 * timing.election_max,
             handshake: 8 * timing.election_max,
-            urgent: Liveness { ask_after: 4 * timing.heartbeat, dead_after: 4 * timing.election_max },
-            bulk: Liveness { ask_after: timing.proposal / 5, dead_after: timing.proposal },
-            silence_max: 2 * timing.proposal,
+            urgent: Liveness { ping_interval: 4 * timing.heartbeat, dead_after: 4 * timing.election_max },
+            bulk: Liveness { ping_interval: timing.proposal / 5, dead_after: timing.proposal },
+            idle_timeout: 2 * timing.proposal,
             burst: timing.heartbeat,
         }
     }
@@ -85,36 +87,36 @@ impl Pace {
     }
 }
 
-/// What TLS needs, made from one certificate.
+/// The TLS configurations derived from the node's credentials.
 #[derive(Debug)]
-pub struct Configs {
+pub struct TlsConfigs {
     pub client: Arc<ClientConfig>,
     pub member: Arc<ServerConfig>,
     pub join: Arc<ServerConfig>,
 }
 
-/// What there is while this node is a member.
+/// The state that is reset when this node stops being a member.
 #[derive(Default)]
-struct Life {
-    identity: Option<(Subject, Arc<Configs>)>,
+struct MemberState {
+    identity: Option<(Subject, Arc<TlsConfigs>)>,
     attachment: Option<Attachment>,
     peers: BTreeMap<NodeId, Dialled>,
-    /// Ends the connection that a member dialled, when it is dropped.
+    /// Dropping a sender closes the corresponding inbound connection.
     accepted: HashMap<(NodeId, Lane), oneshot::Sender<()>>,
     listening: Option<Task>,
     following: Option<Task>,
 }
 
-/// What all tasks of the links share.
-pub struct Shared {
+/// The state shared by all tasks of the links.
+pub struct LinksContext {
     advertise: SocketAddr,
-    pub pace: Pace,
-    pub board: Board,
+    pub timing: LinkTiming,
+    pub peer_table: PeerTable,
     pub sessions: Sessions,
     counters: LinkCounters,
-    on_ask: OnceLock<(AskHandler, Handle)>,
+    on_rpc: OnceLock<(PeerRpcHandler, Handle)>,
     on_join: OnceLock<Arc<dyn JoinHandler>>,
-    life: Mutex<Life>,
+    member_state: Mutex<MemberState>,
 }
 
 /// The connections to one member.
@@ -125,71 +127,72 @@ pub struct Lanes {
     nudges: [Notify; Lane::ALL.len()],
 }
 
-/// Lanes, and the tasks that keep them up until this is dropped.
+/// The lanes to one member, and the tasks that maintain them until this value is dropped.
 struct Dialled {
     lanes: Arc<Lanes>,
     _tasks: [Task; Lane::ALL.len()],
 }
 
 impl TlsLinks {
-    /// Listens on `advertise`. Whoever comes is sent away until this node is a member.
+    /// Listens on `advertise`. All connections are refused until this node is a member.
     pub async fn bind(advertise: SocketAddr, timing: &Timing) -> io::Result<TlsLinks> {
         let listener = raise_listener(TcpListener::bind(advertise).await?)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LinksContext {
             advertise: listener.local_addr()?,
-            pace: Pace::of(timing),
-            board: Board::default(),
+            timing: LinkTiming::new(timing),
+            peer_table: PeerTable::default(),
             sessions: Sessions::default(),
             counters: LinkCounters::default(),
-            on_ask: OnceLock::new(),
+            on_rpc: OnceLock::new(),
             on_join: OnceLock::new(),
-            life: Mutex::default(),
+            member_state: Mutex::default(),
         });
         let listening = Task::spawn(accept::listen(shared.clone(), listener));
-        shared.life().listening = Some(listening);
+        shared.member_state().listening = Some(listening);
         Ok(TlsLinks { shared })
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn address(&self) -> SocketAddr {
         self.shared.advertise
     }
 
-    /// Whom this node reaches. Changed the moment that a connection is made or lost.
+    /// Returns the reachability of the members, updated as soon as a connection is made or lost.
     pub fn peers(&self) -> watch::Receiver<Peers> {
-        self.shared.board.watch()
+        self.shared.peer_table.watch()
     }
 
-    /// The session to seal datagrams to `node` with, once it was dialled.
+    /// Returns the session for sealing datagrams to `node`, once it has been dialled.
     pub fn session_to(&self, node: NodeId) -> Option<Arc<Session>> {
         self.shared.sessions.to(node)
     }
 
-    /// The session that a datagram from another node names.
+    /// Returns the session with the id from an inbound datagram.
     pub fn session(&self, id: u64) -> Option<Arc<Session>> {
         self.shared.sessions.from(id)
     }
 
-    /// Asks another node. `Unreachable`: nothing was sent; after any other error it may have arrived.
-    pub async fn ask(&self, node: NodeId, octets: Vec<u8>, within: Duration) -> Result<Vec<u8>, LinkError> {
-        let wire = self.shared.wire(node, Lane::Ask);
+    /// Sends an RPC to `node`. After `Unreachable`, nothing was sent; after any other error, the request may have
+    /// arrived.
+    pub async fn rpc(&self, node: NodeId, payload: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, LinkError> {
+        let wire = self.shared.wire(node, Lane::Rpc);
         let wire = wire.ok_or_else(|| LinkError::Unreachable(format!("no link to node {node}")))?;
-        match wire.ask(Body::Ask(octets), within).await? {
-            Body::Answer(octets) => Ok(octets),
-            _ => Err(LinkError::Failed("the answer is to another question".into())),
+        match wire.request(Body::Ask(payload), timeout).await? {
+            Body::Answer(payload) => Ok(payload),
+            _ => Err(LinkError::Failed("the response does not match the request".into())),
         }
     }
 
-    /// Sets who answers what other nodes ask. Once, before the node becomes a member. It answers on the runtime that
-    /// this is called from: that of the links has no time for it.
-    pub fn on_ask(&self, handler: AskHandler) {
-        let set = self.shared.on_ask.set((handler, Handle::current()));
-        assert!(set.is_ok(), "one handler answers");
+    /// Sets the handler for inbound RPCs. Call it once, before the node becomes a member. The handler runs on the
+    /// caller's runtime, so that it cannot delay the links.
+    pub fn on_rpc(&self, handler: PeerRpcHandler) {
+        let set = self.shared.on_rpc.set((handler, Handle::current()));
+        assert!(set.is_ok(), "the RPC handler is set only once");
     }
 
-    /// Sets who talks to newcomers. Once.
+    /// Sets the handler for joining nodes. Call it once.
     pub fn on_join(&self, handler: Arc<dyn JoinHandler>) {
-        assert!(self.shared.on_join.set(handler).is_ok(), "one handler takes nodes in");
+        assert!(self.shared.on_join.set(handler).is_ok(), "the join handler is set only once");
     }
 
     pub fn counters(&self) -> &LinkCounters {
@@ -202,55 +205,55 @@ impl Links for TlsLinks {
         self.shared.wire(to, lane).map(|wire| wire as Arc<dyn Link>)
     }
 
-    fn identify(&self, credentials: &Credentials) -> Result<(), PkiError> {
+    fn set_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
         let subject = credentials.subject()?;
         let mut client = credentials.client_config(ALPN_MEMBER)?;
-        // Each connection has a handshake and keys of its own.
+        // Every connection has a full handshake and its own keys.
         client.resumption = Resumption::disabled();
         let server = |mut config: ServerConfig| {
             config.send_tls13_tickets = 0;
             Arc::new(config)
         };
-        let configs = Configs {
+        let configs = TlsConfigs {
             client: Arc::new(client),
             member: server(credentials.server_config(ALPN_MEMBER)?),
-            join: server(credentials.open_server_config(ALPN_JOIN)?),
+            join: server(credentials.join_server_config(ALPN_JOIN)?),
         };
-        self.shared.life().identity = Some((subject, Arc::new(configs)));
+        self.shared.member_state().identity = Some((subject, Arc::new(configs)));
         Ok(())
     }
     fn attach(&self, attachment: Attachment) {
-        let roll = attachment.roll.clone();
-        let mut life = self.shared.life();
-        life.attachment = Some(attachment);
-        life.following = Some(Task::spawn(follow(self.shared.clone(), roll)));
-        if life.listening.is_none() {
-            life.listening = Some(Task::spawn(listen_again(self.shared.clone())));
+        let membership = attachment.membership.clone();
+        let mut member_state = self.shared.member_state();
+        member_state.attachment = Some(attachment);
+        member_state.following = Some(Task::spawn(follow_membership(self.shared.clone(), membership)));
+        if member_state.listening.is_none() {
+            member_state.listening = Some(Task::spawn(listen_again(self.shared.clone())));
         }
     }
 
     fn detach(&self) {
-        let mut life = std::mem::take(&mut *self.shared.life());
-        for node in std::mem::take(&mut life.peers).into_keys() {
-            self.shared.board.remove(node);
+        let mut member_state = std::mem::take(&mut *self.shared.member_state());
+        for node in std::mem::take(&mut member_state.peers).into_keys() {
+            self.shared.peer_table.remove(node);
             self.shared.sessions.forget(node);
         }
     }
 }
 
-/// Keeps connections to whom the roll names.
-async fn follow(shared: Arc<Shared>, mut roll: watch::Receiver<Roll>) {
+/// Keeps the connections in line with the membership.
+async fn follow_membership(shared: Arc<LinksContext>, mut membership: watch::Receiver<MemberMap>) {
     loop {
-        let current = roll.borrow_and_update().clone();
+        let current = membership.borrow_and_update().clone();
         shared.reconcile(&current);
-        if roll.changed().await.is_err() {
+        if membership.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Listens once more after a `detach`.
-async fn listen_again(shared: Arc<Shared>) {
+/// Listens again after a `detach`.
+async fn listen_again(shared: Arc<LinksContext>) {
     const RETRY: Duration = Duration::from_secs(1);
     loop {
         match TcpListener::bind(shared.advertise).await.and_then(raise_listener) {
@@ -261,64 +264,65 @@ async fn listen_again(shared: Arc<Shared>) {
     }
 }
 
-impl Shared {
-    fn life(&self) -> MutexGuard<'_, Life> {
-        // Nothing under this lock can panic half-way.
-        self.life.lock().unwrap_or_else(PoisonError::into_inner)
+impl LinksContext {
+    fn member_state(&self) -> MutexGuard<'_, MemberState> {
+        // No code under this lock can panic partway through a change.
+        self.member_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn reconcile(self: &Arc<Self>, roll: &Roll) {
+    fn reconcile(self: &Arc<Self>, membership: &MemberMap) {
         let state = self.cluster().map(|cluster| cluster.state()).unwrap_or_default();
-        let mut life = self.life();
-        let Some(me) = life.attachment.as_ref().map(|attachment| attachment.node) else { return };
-        let stays = |node: &NodeId| *node != me && roll.contains_key(node);
-        // Who catches up goes through all rolls of the past, and they do not name the leader that it has them from.
-        let is_to_come = |node: &NodeId| node.0 > state.applied() || state.members().get(*node).is_some();
-        let Life { accepted, peers, .. } = &mut *life;
-        accepted.retain(|(node, _), _| stays(node) || is_to_come(node) && !peers.contains_key(node));
-        for (node, _) in life.peers.extract_if(.., |node, _| !stays(node)) {
-            tracing::info!(%node, "no member any more");
-            self.board.remove(node);
+        let mut member_state = self.member_state();
+        let Some(me) = member_state.attachment.as_ref().map(|attachment| attachment.node) else { return };
+        let stays = |node: &NodeId| *node != me && membership.contains_key(node);
+        // A node that is catching up replays old memberships, which may not include the leader that sends them.
+        let is_future_member =
+            |node: &NodeId| node.0 > state.applied() || state.members().get(*node).is_some();
+        let MemberState { accepted, peers, .. } = &mut *member_state;
+        accepted.retain(|(node, _), _| stays(node) || is_future_member(node) && !peers.contains_key(node));
+        for (node, _) in member_state.peers.extract_if(.., |node, _| !stays(node)) {
+            tracing::info!(%node, "member removed; closing its links");
+            self.peer_table.remove(node);
             self.sessions.forget(node);
         }
-        for (&node, peer) in roll.iter().filter(|(node, _)| stays(node)) {
-            let known = life.peers.get(&node).map(|dialled| &dialled.lanes.peer);
+        for (&node, peer) in membership.iter().filter(|(node, _)| stays(node)) {
+            let known = member_state.peers.get(&node).map(|dialled| &dialled.lanes.peer);
             if known != Some(peer) {
-                self.board.add(node, &peer.address);
+                self.peer_table.add(node, &peer.address);
                 if known.is_some() {
-                    self.board.set(node, LinkState::Down, Some("its address has changed"));
+                    self.peer_table.set(node, LinkState::Down, Some("the address has changed"));
                 }
-                life.peers.insert(node, Dialled::new(self, node, peer));
+                member_state.peers.insert(node, Dialled::new(self, node, peer));
             }
         }
     }
 
     pub fn wire(&self, node: NodeId, lane: Lane) -> Option<Arc<Wire>> {
-        let lanes = self.life().peers.get(&node).map(|dialled| dialled.lanes.clone())?;
+        let lanes = self.member_state().peers.get(&node).map(|dialled| dialled.lanes.clone())?;
         lanes.wire(lane).filter(|wire| wire.is_open())
     }
 
-    /// Who this node is, and with what it proves that. Nobody while its log is still being opened: who is refused by name
-    /// waits long before he dials again.
-    pub fn identity(&self) -> Option<(Subject, Arc<Configs>)> {
-        let life = self.life();
-        life.identity.clone().filter(|_| life.attachment.is_some())
+    /// Returns this node's subject and TLS configurations. Returns `None` while the log is still being opened, because
+    /// a peer that receives an explicit refusal waits much longer before it redials.
+    pub fn identity(&self) -> Option<(Subject, Arc<TlsConfigs>)> {
+        let member_state = self.member_state();
+        member_state.identity.clone().filter(|_| member_state.attachment.is_some())
     }
 
     pub fn cluster(&self) -> Option<Arc<dyn Handler>> {
-        let cluster = self.life().attachment.as_ref().map(|attachment| attachment.cluster.clone());
+        let cluster = self.member_state().attachment.as_ref().map(|attachment| attachment.cluster.clone());
         cluster?.upgrade()
     }
 
-    /// What the node answers to a question of another one.
-    pub fn answer(&self, from: NodeId, octets: Vec<u8>) -> impl Future<Output = Body> + Send + use<> {
-        let answer = self.on_ask.get().map(|(handler, runtime)| runtime.spawn(handler(from, octets)));
+    /// Passes an RPC from another node to the handler and returns the response.
+    pub fn handle_rpc(&self, from: NodeId, payload: Vec<u8>) -> impl Future<Output = Body> + Send + use<> {
+        let answer = self.on_rpc.get().map(|(handler, runtime)| runtime.spawn(handler(from, payload)));
         async move {
             match answer {
-                None => Body::Failed("nobody answers questions yet".into()),
+                None => Body::Failed("no RPC handler is set yet".into()),
                 Some(answer) => match answer.await {
-                    Ok(octets) => Body::Answer(octets),
-                    Err(_) => Body::Failed("the question could not be answered".into()),
+                    Ok(payload) => Body::Answer(payload),
+                    Err(_) => Body::Failed("the RPC handler failed".into()),
                 },
             }
         }
@@ -328,33 +332,34 @@ impl Shared {
         self.on_join.get().cloned()
     }
 
-    /// Whether a node with a good certificate may come in.
-    pub fn belongs(&self, it: &Subject) -> Result<(), (Refused, String)> {
-        let attachment = self.life().attachment.clone();
-        let stopped = || (Refused::Vacant, "this node is being stopped".to_owned());
-        attachment.ok_or_else(stopped)?.belongs(it)
+    /// Checks whether a node with a valid certificate may connect.
+    pub fn authorize(&self, subject: &Subject) -> Result<(), (LinkRefusal, String)> {
+        let attachment = self.member_state().attachment.clone();
+        let stopped = || (LinkRefusal::Uninitialized, "this node is shutting down".to_owned());
+        attachment.ok_or_else(stopped)?.authorize(subject)
     }
 
-    /// A member has dialled: its connection before this one ends. Resolves when this one must.
-    pub fn accepted(&self, node: NodeId, lane: Lane) -> Option<oneshot::Receiver<()>> {
+    /// Registers an inbound connection and closes the previous one on that lane. The receiver resolves when this one
+    /// must close.
+    pub fn register_inbound(&self, node: NodeId, lane: Lane) -> Option<oneshot::Receiver<()>> {
         let (end, ended) = oneshot::channel();
-        let mut life = self.life();
-        life.attachment.as_ref()?;
-        life.accepted.insert((node, lane), end);
-        if let Some(dialled) = life.peers.get(&node) {
+        let mut member_state = self.member_state();
+        member_state.attachment.as_ref()?;
+        member_state.accepted.insert((node, lane), end);
+        if let Some(dialled) = member_state.peers.get(&node) {
             dialled.lanes.nudge();
         }
         Some(ended)
     }
 
-    /// Entries can go there again: Raft need not wait any longer.
-    pub fn caught_sight_of(&self, node: NodeId) {
+    /// Notifies Raft that entries can be sent to `node` again, which ends its backoff.
+    pub fn notify_reachable(&self, node: NodeId) {
         if let Some(cluster) = self.cluster() {
             tokio::spawn(async move { cluster.reachable_again(node).await });
         }
     }
 
-    /// The session of `connection`, with which `from` seals what it sends to `to`.
+    /// Exports from `connection` the session for datagrams from `from` to `to`.
     pub fn session<D: SideData>(
         &self,
         connection: &ConnectionCommon<D>,
@@ -368,24 +373,24 @@ impl Shared {
         Ok(Session::new(from, &exported))
     }
 
-    pub fn refuse(&self, reason: Refused, from: SocketAddr, why: &str) {
+    pub fn refuse(&self, reason: LinkRefusal, from: SocketAddr, why: &str) {
         if self.counters.count(reason) {
-            tracing::warn!(%from, reason = reason.label(), %why, "a connection is refused");
+            tracing::warn!(%from, reason = reason.label(), %why, "refused a connection");
         }
     }
 
-    pub fn refuse_member(&self, reason: Refused, node: NodeId, why: &str) {
+    pub fn refuse_member(&self, reason: LinkRefusal, node: NodeId, why: &str) {
         if self.counters.count(reason) {
-            tracing::warn!(%node, reason = reason.label(), %why, "a connection is cut off");
+            tracing::warn!(%node, reason = reason.label(), %why, "closed a member's connection");
         }
     }
 }
 
 impl Dialled {
-    fn new(shared: &Arc<Shared>, node: NodeId, peer: &Peer) -> Dialled {
+    fn new(shared: &Arc<LinksContext>, node: NodeId, peer: &Peer) -> Dialled {
         let lanes = Lanes { node, peer: peer.clone(), wires: Default::default(), nudges: Default::default() };
         let lanes = Arc::new(lanes);
-        let _tasks = Lane::ALL.map(|lane| Task::spawn(dial::keep(shared.clone(), lanes.clone(), lane)));
+        let _tasks = Lane::ALL.map(|lane| Task::spawn(dial::maintain(shared.clone(), lanes.clone(), lane)));
         Dialled { lanes, _tasks }
     }
 }
@@ -408,7 +413,7 @@ impl Lanes {
         }
     }
 
-    /// There is reason to think that it can be reached: whoever waits to dial again does it now.
+    /// Wakes the tasks that are waiting to redial, because the member appears to be reachable.
     pub fn nudge(&self) {
         self.nudges.iter().for_each(Notify::notify_waiters);
     }
@@ -422,7 +427,7 @@ impl Lanes {
     }
 }
 
-/// A task that ends with its holder.
+/// A task that is aborted on drop.
 struct Task(JoinHandle<()>);
 
 impl Task {
@@ -437,27 +442,27 @@ impl Drop for Task {
     }
 }
 
-/// What TLS has against the other end, or the other end against us; `None` when it is the network.
+/// Describes a TLS rejection by either side. Returns `None` for a network error.
 pub fn tls_reason(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
     Some(match error {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "its certificate is not of this cluster".into(),
+        ) => "the peer's certificate is not from this cluster".into(),
         rustls::Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => "another node answers at this address".into(),
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA | AlertDescription::DecryptError | AlertDescription::BadCertificate,
-        ) => "it takes this node's certificate for one of another cluster".into(),
-        rustls::Error::NoCertificatesPresented => "it shows no certificate".into(),
+        ) => "the peer rejected this node's certificate as not from its cluster".into(),
+        rustls::Error::NoCertificatesPresented => "the peer sent no certificate".into(),
         other => other.to_string(),
     })
 }
 
 impl fmt::Debug for TlsLinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let peers = self.shared.board.watch();
+        let peers = self.shared.peer_table.watch();
         f.debug_struct("TlsLinks").field("peers", &*peers.borrow()).finish_non_exhaustive()
     }
 }

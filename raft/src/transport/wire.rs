@@ -1,13 +1,13 @@
-//! One connection that this node dialled: many requests under way, each with its answer or its error.
+//! An outbound connection, which multiplexes requests and their responses.
 //!
 //! ```text
 //!   call ──> queue ──> write ~~~~~> the other node
 //!     ^                                  │
-//!     └── waits <── read <~~~~~~~~~~~~~~~┘        quiet for too long: closed
+//!     └── waits <── read <~~~~~~~~~~~~~~~┘        closed if idle for too long
 //! ```
 //!
-//! `Wire` is what callers hold; `run` moves the octets until the connection ends, and everything that waits ends with
-//! it. An error says whether the request may have been sent: nothing was when it never reached the queue.
+//! Callers hold a `Wire`, and `run` drives the I/O. When the connection closes, all pending requests fail. The error
+//! states whether the request may have been sent; it was not if it never reached the queue.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -26,28 +26,28 @@ use super::{BoxFuture, Lane, Link, LinkError, Reply, Request};
 use crate::store::Vote;
 use crate::store::snapshot::SnapshotFile;
 
-/// Frames that wait to be written. A caller waits when they are so many.
+/// The number of frames queued for writing, beyond which callers wait.
 const QUEUE_LEN: usize = 256;
 
 /// A request of at least this many bytes is a long transfer.
 const TRANSFER_LEN_MIN: usize = 32 * 1024;
 
-/// Small frames are written together, up to about so many octets.
+/// Small frames are coalesced up to about this many bytes.
 const WRITE_LEN: usize = 64 * 1024;
 
 /// The id of frames that belong to no request.
 pub const NO_REQUEST: u64 = 0;
 
-/// How a connection is found to be dead.
+/// The timeouts for detecting a dead connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Liveness {
-    /// A question is asked after so much silence.
-    pub ask_after: Duration,
-    /// The connection is given up after so much silence.
+    /// The interval between pings.
+    pub ping_interval: Duration,
+    /// The idle time after which the connection is closed.
     pub dead_after: Duration,
 }
 
-/// A connection that may have ended already.
+/// An outbound connection, which may already be closed.
 #[derive(Debug)]
 pub struct Wire {
     lane: Lane,
@@ -58,14 +58,14 @@ pub struct Wire {
     ended: watch::Sender<Option<Arc<str>>>,
     /// One snapshot at a time.
     snapshot: tokio::sync::Mutex<()>,
-    /// How long one burst of a snapshot may occupy the link.
+    /// The time for which one burst of a snapshot may occupy the link.
     burst: Duration,
     /// Long transfers in progress.
     transfers: AtomicUsize,
 }
 
 impl Wire {
-    /// A wire, and the frames that `run` is to write.
+    /// Returns a new wire and the queue to pass to `run`.
     pub fn new(lane: Lane, burst: Duration) -> (Arc<Wire>, mpsc::Receiver<Secret>) {
         let (outgoing, queue) = mpsc::channel(QUEUE_LEN);
         let wire = Wire {
@@ -85,12 +85,12 @@ impl Wire {
         self.ended.borrow().is_none()
     }
 
-    /// Whether a snapshot or a long request is in progress.
+    /// Returns whether a snapshot or a long request is in progress.
     pub fn is_transferring(&self) -> bool {
         self.transfers.load(Ordering::Relaxed) > 0
     }
 
-    /// Ends the connection. The first reason stays.
+    /// Closes the connection. Only the first reason is kept.
     pub fn end(&self, why: &str) {
         self.ended.send_if_modified(|ended| match ended {
             Some(_) => false,
@@ -99,26 +99,26 @@ impl Wire {
                 true
             }
         });
-        // Whoever waits learns it by the loss of the sender.
+        // Dropping the senders fails all pending requests.
         drop(self.waiting().take());
     }
 
-    /// Moves octets until the connection ends; why it did.
+    /// Drives the I/O until the connection closes, and returns the reason.
     pub async fn run(
         &self,
         stream: impl AsyncRead + AsyncWrite,
         mut queue: mpsc::Receiver<Secret>,
         liveness: Liveness,
     ) -> Arc<str> {
-        let _ended_with_us = Ender(self);
+        let _ended_with_us = CloseGuard(self);
         let (read, mut write) = tokio::io::split(stream);
-        let activity = Activity::begin();
+        let activity = Activity::start();
         let mut read = activity.track(read);
         let mut ended = self.ended.subscribe();
         tokio::select! {
             error = self.read_all(&mut read) => self.end(&error.to_string()),
             error = write_all(&mut write, &mut queue) => self.end(&error),
-            () = self.watch(&activity, liveness) => {}
+            () = self.check_liveness(&activity, liveness) => {}
             _ = ended.wait_for(Option::is_some) => {}
         }
         self.ended.borrow().clone().unwrap_or_else(|| "ended".into())
@@ -128,10 +128,10 @@ impl Wire {
         loop {
             match frame::read(stream, frame::len_max(self.lane)).await {
                 Ok((id, body)) => {
-                    // Nobody waits for a pong, or any more for an answer that comes too late.
-                    let waits = self.waiting().as_mut().and_then(|waiting| waiting.remove(&id));
-                    if let Some(waits) = waits {
-                        let _ = waits.send(body);
+                    // Unsolicited pongs and late responses have no waiter.
+                    let waiter = self.waiting().as_mut().and_then(|waiting| waiting.remove(&id));
+                    if let Some(waiter) = waiter {
+                        let _ = waiter.send(body);
                     }
                 }
                 Err(error) => return error,
@@ -139,11 +139,11 @@ impl Wire {
         }
     }
 
-    async fn watch(&self, activity: &Activity, liveness: Liveness) {
-        let mut look = tokio::time::interval(liveness.ask_after);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn check_liveness(&self, activity: &Activity, liveness: Liveness) {
+        let mut ticker = tokio::time::interval(liveness.ping_interval);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            look.tick().await;
+            ticker.tick().await;
             let silence = activity.idle();
             if silence >= liveness.dead_after {
                 self.end(&format!("silent for {} ms", silence.as_millis()));
@@ -156,69 +156,69 @@ impl Wire {
         }
     }
 
-    /// Sends a request and waits for its answer.
-    pub async fn ask(&self, body: Body, within: Duration) -> Result<Body, LinkError> {
-        let deadline = Instant::now() + within;
-        let (id, answer) = self.expect()?;
-        let _forgotten_with_us = Forget { wire: self, id };
+    /// Sends a request and waits for its response.
+    pub async fn request(&self, body: Body, timeout: Duration) -> Result<Body, LinkError> {
+        let deadline = Instant::now() + timeout;
+        let (id, response) = self.register_request()?;
+        let _forgotten_with_us = PendingRequest { wire: self, id };
         let _transfer = (body.encoded_len() >= TRANSFER_LEN_MIN).then(|| Transferring::begin(self));
         let sent = tokio::time::timeout_at(deadline, self.send(id, body)).await;
-        sent.map_err(|_| LinkError::Unreachable("too much waits to be sent".into()))??;
-        match tokio::time::timeout_at(deadline, answer).await {
+        sent.map_err(|_| LinkError::Unreachable("the send queue is full".into()))??;
+        match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(Body::Failed(why))) => Err(LinkError::Failed(why)),
             Ok(Ok(body)) => Ok(body),
-            Ok(Err(_)) => Err(LinkError::Failed(self.why_ended())),
+            Ok(Err(_)) => Err(LinkError::Failed(self.close_reason())),
             Err(_) => Err(LinkError::TimedOut),
         }
     }
 
     /// Waits until the peer has read everything queued so far, or the connection ends.
     pub async fn round_trip(&self) -> Result<(), LinkError> {
-        let (id, pong) = self.expect()?;
+        let (id, pong) = self.register_request()?;
         self.send(id, Body::Ping(Nothing {})).await?;
-        pong.await.map(drop).map_err(|_| LinkError::Failed(self.why_ended()))
+        pong.await.map(drop).map_err(|_| LinkError::Failed(self.close_reason()))
     }
 
-    /// An id for a request, and where its answer will be.
-    pub fn expect(&self) -> Result<(u64, oneshot::Receiver<Body>), LinkError> {
+    /// Allocates a request id and the receiver for its response.
+    pub fn register_request(&self) -> Result<(u64, oneshot::Receiver<Body>), LinkError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (waits, answer) = oneshot::channel();
+        let (waiter, response) = oneshot::channel();
         match self.waiting().as_mut() {
-            Some(waiting) => waiting.insert(id, waits),
-            None => return Err(LinkError::Unreachable(self.why_ended())),
+            Some(waiting) => waiting.insert(id, waiter),
+            None => return Err(LinkError::Unreachable(self.close_reason())),
         };
-        Ok((id, answer))
+        Ok((id, response))
     }
 
-    /// Puts a frame into the queue. After an error nothing was sent.
+    /// Queues a frame. On error, nothing was sent.
     pub async fn send(&self, id: u64, body: Body) -> Result<(), LinkError> {
-        let octets = frame::encode(Frame::new(id, body), frame::len_max(self.lane))
-            .ok_or_else(|| LinkError::Unreachable("longer than a frame may be".into()))?;
-        let queued = self.outgoing.send(octets).await;
-        queued.map_err(|_| LinkError::Unreachable(self.why_ended()))
+        let bytes = frame::encode(Frame::new(id, body), frame::len_max(self.lane))
+            .ok_or_else(|| LinkError::Unreachable("the request exceeds the frame size limit".into()))?;
+        let queued = self.outgoing.send(bytes).await;
+        queued.map_err(|_| LinkError::Unreachable(self.close_reason()))
     }
 
-    pub fn forget(&self, id: u64) {
+    pub fn cancel_request(&self, id: u64) {
         if let Some(waiting) = self.waiting().as_mut() {
             waiting.remove(&id);
         }
     }
 
-    pub fn why_ended(&self) -> String {
+    pub fn close_reason(&self) -> String {
         self.ended.borrow().as_deref().unwrap_or("ended").to_owned()
     }
 
     fn waiting(&self) -> MutexGuard<'_, Option<HashMap<u64, oneshot::Sender<Body>>>> {
-        // Nothing under this lock can panic half-way.
+        // No code under this lock can panic partway through a change.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Link for Wire {
-    fn call(&self, request: Request, within: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
+    fn call(&self, request: Request, timeout: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
         Box::pin(async move {
-            let answer = self.ask(Body::from(&request), within).await?;
-            Reply::try_from(answer).map_err(|strange| LinkError::Failed(strange.to_string()))
+            let response = self.request(Body::from(&request), timeout).await?;
+            Reply::try_from(response).map_err(|error| LinkError::Failed(error.to_string()))
         })
     }
 
@@ -231,33 +231,33 @@ impl Link for Wire {
     }
 }
 
-/// Writes what is queued, many small frames at once. Returns why it cannot go on.
+/// Writes queued frames, coalescing small ones. Returns the reason when it stops.
 pub async fn write_all(stream: &mut (impl AsyncWrite + Unpin), queue: &mut mpsc::Receiver<Secret>) -> String {
     while let Some(first) = queue.recv().await {
-        let mut octets = first;
-        if octets.len() < WRITE_LEN {
-            octets = gather(&octets, queue);
+        let mut bytes = first;
+        if bytes.len() < WRITE_LEN {
+            bytes = gather(&bytes, queue);
         }
         let written = async {
-            stream.write_all(octets.as_bytes()).await?;
+            stream.write_all(bytes.as_bytes()).await?;
             stream.flush().await
         };
         if let Err(error) = written.await {
             return error.to_string();
         }
     }
-    "nobody uses it any more".into()
+    "the connection is no longer in use".into()
 }
 
-/// `first` and what else waits, as far as it is short.
+/// Appends further queued frames to `first` until the buffer reaches `WRITE_LEN`.
 fn gather(first: &Secret, queue: &mut mpsc::Receiver<Secret>) -> Secret {
-    let mut octets = first.as_bytes().to_vec();
-    while octets.len() < WRITE_LEN
+    let mut bytes = first.as_bytes().to_vec();
+    while bytes.len() < WRITE_LEN
         && let Ok(next) = queue.try_recv()
     {
-        octets.extend_from_slice(next.as_bytes());
+        bytes.extend_from_slice(next.as_bytes());
     }
-    Secret::from(octets)
+    Secret::from(bytes)
 }
 
 /// Counts a long transfer until dropped.
@@ -276,23 +276,23 @@ impl Drop for Transferring<'_> {
     }
 }
 
-/// Ends the wire when its task does, however it does.
-struct Ender<'a>(&'a Wire);
+/// Closes the wire when its task ends for any reason.
+struct CloseGuard<'a>(&'a Wire);
 
-impl Drop for Ender<'_> {
+impl Drop for CloseGuard<'_> {
     fn drop(&mut self) {
         self.0.end("stopped");
     }
 }
 
-/// A caller that gives up leaves nothing behind.
-struct Forget<'a> {
+/// Unregisters a request on drop, so that a cancelled call leaks nothing.
+struct PendingRequest<'a> {
     wire: &'a Wire,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
-        self.wire.forget(self.id);
+        self.wire.cancel_request(self.id);
     }
 }

@@ -1,13 +1,13 @@
-//! A process that works on a log, tells what it does, and is killed at some moment.
+//! A child process that operates on a log and reports its operations until it is killed.
 //!
 //! ```text
 //!   child                                   parent
-//!   opens the store                      ─> waits for the moment
-//!   says what it will do, does it,       ─> writes it all down
-//!   says what is acknowledged            ─> …kills it
+//!   opens the store                      ─> waits for the chosen moment
+//!   reports each operation, then runs it ─> records the operations
+//!   reports each acknowledgement         ─> …kills the child
 //! ```
 //!
-//! The child is the test binary itself, in a test that begins with `Order::given`.
+//! The child is the test binary itself, running a test that starts with `ChildTask::from_env`.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -26,15 +26,21 @@ use super::model::{Operation, entry};
 const DIR: &str = "PONTOON_CHILD_DIR";
 const SEED: &str = "PONTOON_CHILD_SEED";
 
-/// What one child did until it was killed.
+/// The operations of one child until it was killed.
 #[derive(Debug, Default)]
-pub struct Life {
+pub struct ChildHistory {
     pub operations: Vec<Operation>,
     pub acknowledged: usize,
 }
 
-/// Runs a child on the log in `dir` until `moment` returns. It is told of the child, and when that has opened the log.
-pub fn live(dir: &Path, test: &str, seed: u64, moment: impl FnOnce(&mut Child, &Receiver<()>)) -> Life {
+/// Runs a child on the log in `dir` until `moment` returns. `moment` receives the child, and a channel that signals
+/// when the log is open.
+pub fn run_child(
+    dir: &Path,
+    test: &str,
+    seed: u64,
+    moment: impl FnOnce(&mut Child, &Receiver<()>),
+) -> ChildHistory {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture"])
         .env(DIR, dir)
@@ -46,7 +52,7 @@ pub fn live(dir: &Path, test: &str, seed: u64, moment: impl FnOnce(&mut Child, &
     let lines = BufReader::new(child.stdout.take().unwrap());
     let (opened, is_open) = mpsc::channel();
     let reader = std::thread::spawn(move || {
-        let mut life = Life::default();
+        let mut history = ChildHistory::default();
         for line in lines.lines() {
             let line = line.unwrap();
             let words: Vec<&str> = line.split(' ').collect();
@@ -60,20 +66,20 @@ pub fn live(dir: &Path, test: &str, seed: u64, moment: impl FnOnce(&mut Child, &
                 "truncate" => Operation::Truncate(id(&numbers())),
                 "purge" => Operation::Purge(id(&numbers())),
                 "opened" => {
-                    // Nobody waits for it any more when the moment has come.
+                    // The receiver may have stopped waiting.
                     let _ = opened.send(());
                     continue;
                 }
                 "done" => {
-                    life.acknowledged += 1;
+                    history.acknowledged += 1;
                     continue;
                 }
-                // The harness of the child's test binary.
+                // Output of the child's test harness.
                 _ => continue,
             };
-            life.operations.push(operation);
+            history.operations.push(operation);
         }
-        life
+        history
     });
     moment(&mut child, &is_open);
     // SIGKILL.
@@ -82,51 +88,51 @@ pub fn live(dir: &Path, test: &str, seed: u64, moment: impl FnOnce(&mut Child, &
     reader.join().unwrap()
 }
 
-/// Whether this process is a child, and then what it is to do.
-pub struct Order {
+/// The parameters of a child process.
+pub struct ChildTask {
     dir: PathBuf,
     seed: u64,
 }
 
-impl Order {
-    pub fn given() -> Option<Order> {
+impl ChildTask {
+    pub fn from_env() -> Option<ChildTask> {
         let dir = std::env::var_os(DIR)?;
-        Some(Order { dir: dir.into(), seed: std::env::var(SEED).unwrap().parse().unwrap() })
+        Some(ChildTask { dir: dir.into(), seed: std::env::var(SEED).unwrap().parse().unwrap() })
     }
 
-    /// Works on the log for ever.
-    pub fn obey(&self) -> ! {
+    /// Operates on the log until the process is killed.
+    pub fn run(&self) -> ! {
         work(&self.dir, self.seed)
     }
 }
 
 /// An open log, and the lock of its directory.
-pub struct Held {
+pub struct OpenLog {
     pub log: DiskLog,
     _dir: DataDir,
 }
 
-/// Opens the log in `dir`, whose identity is there.
-pub fn open(dir: &Path, engine: Engine) -> Result<Held, StoreError> {
-    let held = DataDir::take(dir, None)?;
-    let (identity, vault) = held.identity()?.expect("an identity");
+/// Opens the log in `dir`, which must have an identity.
+pub fn open(dir: &Path, engine: Engine) -> Result<OpenLog, StoreError> {
+    let opened = DataDir::acquire(dir, None)?;
+    let (identity, keyring) = opened.identity()?.expect("an identity");
     let timings = Arc::new(Timings::default());
-    let log = DiskLog::open(&held, &identity, Arc::new(vault), timings, engine)?;
-    Ok(Held { log, _dir: held })
+    let log = DiskLog::open(&opened, &identity, Arc::new(keyring), timings, engine)?;
+    Ok(OpenLog { log, _dir: opened })
 }
 
 fn work(dir: &Path, seed: u64) -> ! {
-    let held = open(dir, Engine::default()).unwrap();
+    let opened = open(dir, Engine::default()).unwrap();
     let mut rng = SeededRng::new(seed);
-    // One write per line and no buffer: a line that was begun is whole, and one that was written is not lost.
+    // One unbuffered write per line, so that a line is never partial or lost.
     let out = Arc::new(Mutex::new(duplicate_stdout()));
-    let say = |line: String| out.lock().unwrap().write_all((line + "\n").as_bytes()).unwrap();
-    say("\nopened".into());
-    let Bounds { last, vote, committed, .. } = held.log.bounds();
+    let report = |line: String| out.lock().unwrap().write_all((line + "\n").as_bytes()).unwrap();
+    report("\nopened".into());
+    let Bounds { last, vote, committed, .. } = opened.log.bounds();
     let mut committed = committed.map_or(0, |id| id.index);
     let mut term = vote.map_or(1, |vote| vote.term).max(last.map_or(1, |last| last.term));
     let (done, completions) = mpsc::channel();
-    let mut under_way = 0_usize;
+    let mut in_flight = 0_usize;
     loop {
         let reply = {
             let (out, done) = (out.clone(), done.clone());
@@ -136,32 +142,32 @@ fn work(dir: &Path, seed: u64) -> ! {
                 done.send(()).unwrap();
             })
         };
-        let Bounds { purged, last, .. } = held.log.bounds();
+        let Bounds { purged, last, .. } = opened.log.bounds();
         let first = purged.map_or(0, |purged| purged.index + 1);
         let length = last.map_or(0, |last| last.index + 1) - first;
         match rng.u32() % 100 {
             0..10 => {
                 term += 1;
                 let vote = Vote { term, node: 1, committed: rng.u32().is_multiple_of(2) };
-                say(format!("vote {term} {}", u8::from(vote.committed)));
-                held.log.save_vote(vote, reply);
+                report(format!("vote {term} {}", u8::from(vote.committed)));
+                opened.log.save_vote(vote, reply);
             }
             10..16 if length > 20 => {
-                // What is committed is never truncated.
+                // Committed entries are never truncated.
                 let index = (first + length - 1 - u64::from(rng.u32() % 16)).max(committed);
-                let after = id_at(&held.log, index);
+                let after = id_at(&opened.log, index);
                 term += 1;
-                say(format!("truncate {} {}", after.term, after.index));
-                held.log.truncate(Some(after), reply);
+                report(format!("truncate {} {}", after.term, after.index));
+                opened.log.truncate(Some(after), reply);
             }
             16..18 if length > 60 => {
                 let upto = (first + u64::from(rng.u32()) % (length - 30)).min(committed);
                 if upto < first {
                     continue;
                 }
-                let upto = id_at(&held.log, upto);
-                say(format!("purge {} {}", upto.term, upto.index));
-                held.log.purge(upto, reply);
+                let upto = id_at(&opened.log, upto);
+                report(format!("purge {} {}", upto.term, upto.index));
+                opened.log.purge(upto, reply);
             }
             _ => {
                 let next = last.map_or(0, |last| last.index + 1);
@@ -169,22 +175,22 @@ fn work(dir: &Path, seed: u64) -> ! {
                 let entries: Vec<(LogId, usize)> = (next..next + count)
                     .map(|index| (LogId { term, node: 1, index }, length_of_entry(&mut rng)))
                     .collect();
-                let said: Vec<String> =
+                let fields: Vec<String> =
                     entries.iter().map(|(id, len)| format!("{} {} {len}", id.term, id.index)).collect();
-                say(format!("append {}", said.join(" ")));
-                held.log.append(entries.into_iter().map(|(id, len)| entry(id, len)).collect(), reply);
+                report(format!("append {}", fields.join(" ")));
+                opened.log.append(entries.into_iter().map(|(id, len)| entry(id, len)).collect(), reply);
                 if length > 40 {
                     committed = committed.max(first + length - 20);
-                    held.log.save_committed(Some(id_at(&held.log, committed)));
+                    opened.log.save_committed(Some(id_at(&opened.log, committed)));
                 }
             }
         }
-        under_way += 1;
-        // Now one at a time, now many: single flushes and shared ones.
+        in_flight += 1;
+        // Vary the number of in-flight operations, to get both single and grouped flushes.
         let most = if rng.u32().is_multiple_of(3) { 0 } else { 32 };
-        while under_way > most {
+        while in_flight > most {
             completions.recv().unwrap();
-            under_way -= 1;
+            in_flight -= 1;
         }
     }
 }
@@ -193,7 +199,7 @@ fn id_at(log: &DiskLog, index: u64) -> LogId {
     log.read(index..index + 1).unwrap()[0].id
 }
 
-/// Mostly short ones; some cut into pieces.
+/// Returns mostly short lengths, and some long enough to be split into pieces.
 fn length_of_entry(rng: &mut SeededRng) -> usize {
     let most = if rng.u32().is_multiple_of(8) { 20_000 } else { 1_500 };
     (rng.u32() % most) as usize

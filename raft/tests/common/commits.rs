@@ -1,6 +1,7 @@
-//! A node that commits until it cannot, and what must hold then: it ends with a clear error, and nothing acknowledged is lost.
+//! A child node that commits until its disk fails. It must exit with a clear error and lose nothing that it
+//! acknowledged.
 //!
-//! The child is the test binary itself, in a test that begins with `obey`.
+//! The child is the test binary itself, running a test that starts with `run_if_child`.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -10,31 +11,36 @@ use raft::state::Configure;
 use raft::store::Engine;
 use raft::{OpenError, ProposeError};
 
-use super::{found_in, reopen, rotate, runtime, secret};
+use super::{init_cluster_with, reopen, rotate, runtime, secret};
 
 const CHILD: &str = "PONTOON_COMMITS_CHILD";
 const IN_SLED: &str = "PONTOON_COMMITS_IN_SLED";
-/// How the child says what it was promised and how it ended.
+/// The prefixes of the lines in which the child reports acknowledged commits and its exit reason.
 const ACKNOWLEDGED: &str = "acknowledged ";
 const ENDED: &str = "ended: ";
 
-/// Makes the process that `command` starts a node in `dir`: this binary, in `test`.
-pub fn order<'a>(command: &'a mut Command, test: &str, dir: &Path, engine: Engine) -> &'a mut Command {
+/// Configures `command` to run this binary's `test` as a child node in `dir`.
+pub fn configure_child<'a>(
+    command: &'a mut Command,
+    test: &str,
+    dir: &Path,
+    engine: Engine,
+) -> &'a mut Command {
     if engine == Engine::Sled {
         command.env(IN_SLED, "1");
     }
     command.args(["--exact", test, "--nocapture"]).env(CHILD, dir).env("RUST_BACKTRACE", "0")
 }
 
-/// Does not return in a child.
-pub fn obey() {
+/// If this process is a child, runs the node and never returns.
+pub fn run_if_child() {
     if let Ok(dir) = std::env::var(CHILD) {
         child(Path::new(&dir));
     }
 }
 
-/// The number of acknowledged commits of a child that has ended because of `reason`.
-pub fn ended_well(output: &Output, reason: &str) -> u32 {
+/// Asserts that the child exited because of `reason`, and returns its number of acknowledged commits.
+pub fn assert_clean_exit(output: &Output, reason: &str) -> u32 {
     let text = String::from_utf8_lossy(&output.stdout);
     let shown = format!("{text}\n{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(1), "{shown}");
@@ -53,19 +59,22 @@ pub fn check(dir: &Path, acknowledged: u32) {
         let cluster = reopen(dir).await.unwrap();
         cluster.recovered(Duration::from_secs(20)).await.unwrap();
         let version = cluster.state().cookies().version;
-        assert!(version >= acknowledged, "{acknowledged} were acknowledged, and {version} are there");
+        assert!(
+            version >= acknowledged,
+            "{acknowledged} commits were acknowledged, but only {version} exist"
+        );
         assert!(version <= acknowledged + 1, "more than was proposed");
         cluster.propose(rotate(version, secret(version))).await.unwrap();
         cluster.shutdown().await;
     });
 }
 
-/// Commits until it cannot, as a node does: small entries that count, and large ones that fill the disk.
+/// Commits until an error occurs, alternating small accepted entries with large refused ones that fill the disk.
 fn child(dir: &Path) -> ! {
     let end = runtime().block_on(async {
         let engine = if std::env::var_os(IN_SLED).is_some() { Engine::Sled } else { Engine::Wal };
-        let begun = dir.join("identity").exists();
-        let opened = if begun { reopen(dir).await } else { Ok(found_in(dir, engine).await) };
+        let initialized = dir.join("identity").exists();
+        let opened = if initialized { reopen(dir).await } else { Ok(init_cluster_with(dir, engine).await) };
         let cluster = match opened {
             Ok(cluster) => cluster,
             Err(OpenError::Store(error)) => return error.to_string(),
@@ -92,7 +101,7 @@ fn child(dir: &Path) -> ! {
             }
         }
         let stopped = tokio::time::timeout(Duration::from_secs(20), cluster.fatal()).await;
-        stopped.expect("the node notices that it cannot go on").to_string()
+        stopped.expect("the node reports a fatal error").to_string()
     });
     println!("{ENDED}{end}");
     std::process::exit(1);

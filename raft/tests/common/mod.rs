@@ -1,5 +1,5 @@
-//! What the tests of the store and the cluster share.
-#![allow(dead_code, reason = "each test binary uses its part of it")]
+//! Helpers shared by the store and cluster tests.
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub mod child;
 pub mod commits;
@@ -38,29 +38,31 @@ pub fn me(name: &str) -> NewMember {
         name: name.into(),
         address: "198.18.0.11:7400".into(),
         software: "test".into(),
-        speaks: raft::state::speaks(),
+        max_version: raft::state::supported_version(),
     }
 }
 
-pub async fn found(dir: &Path) -> Cluster {
-    found_in(dir, Engine::default()).await
+pub async fn init_cluster(dir: &Path) -> Cluster {
+    init_cluster_with(dir, Engine::default()).await
 }
 
-pub async fn found_in(dir: &Path, engine: Engine) -> Cluster {
-    let Opened::Vacant(vacant) = Cluster::open(Options { engine, ..options(dir) }).await.unwrap() else {
-        panic!("{} has a member", dir.display());
+pub async fn init_cluster_with(dir: &Path, engine: Engine) -> Cluster {
+    let Opened::Uninitialized(uninitialized) =
+        Cluster::open(Options { engine, ..options(dir) }).await.unwrap()
+    else {
+        panic!("{} is already initialized", dir.display());
     };
-    vacant.init("c1", me("n1"), Millis(1)).await.unwrap()
+    uninitialized.init("c1", me("n1"), Millis(1)).await.unwrap()
 }
 
 pub async fn reopen(dir: &Path) -> Result<Cluster, OpenError> {
     match Cluster::open(options(dir)).await? {
         Opened::Member(cluster) => Ok(cluster),
-        Opened::Vacant(_) => panic!("{} has no member", dir.display()),
+        Opened::Uninitialized(_) => panic!("{} is uninitialized", dir.display()),
     }
 }
 
-/// A command that counts when `version` is the current one, with a secret that can be searched for.
+/// Returns a command that succeeds only if `version` is current, with a secret that tests can search for.
 pub fn rotate(version: u32, secret: [u8; 32]) -> Command {
     Command::RotateCookieSecret(RotateCookieSecret {
         expected_version: version,
@@ -69,19 +71,19 @@ pub fn rotate(version: u32, secret: [u8; 32]) -> Command {
     })
 }
 
-/// 32 octets that no other number gives.
+/// Returns 32 bytes that are unique to `number`.
 pub fn secret(number: u32) -> [u8; 32] {
     crypto::hash::sha256(&[b"a secret of the tests", &number.to_be_bytes()])
 }
 
-/// Held by tests that start processes while others of their program open directories: between fork and exec a new process
-/// has the locks of all threads.
-pub fn alone() -> MutexGuard<'static, ()> {
+/// Serializes tests that spawn processes or open directories in the same binary, because between fork and exec a child
+/// holds the file locks of all threads.
+pub fn serial() -> MutexGuard<'static, ()> {
     static ONE: Mutex<()> = Mutex::new(());
     ONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A multi-threaded runtime, as the node has.
+/// Returns a multi-threaded runtime like the node's.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }

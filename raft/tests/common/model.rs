@@ -1,4 +1,4 @@
-//! What a log must be after a number of operations, and whether one is that.
+//! A model of the log's expected contents after a sequence of operations.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +12,7 @@ use raft::store::{Bounds, DiskLog, Entry, LogId, LogStore, Payload, Peer, Vote};
 
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// Log ids, and how long each payload is.
+    /// The log id and payload length of each entry.
     Append(Vec<(LogId, usize)>),
     Vote(Vote),
     Truncate(LogId),
@@ -27,28 +27,34 @@ pub struct Model {
     pub entries: BTreeMap<u64, (LogId, usize)>,
 }
 
-/// What a log holds.
-pub struct Found {
+/// The contents of a real log.
+pub struct LogContents {
     pub bounds: Bounds,
     pub entries: Vec<Entry>,
 }
 
-impl Found {
-    pub fn of(log: &DiskLog) -> Found {
-        Found { bounds: log.bounds(), entries: log.read(0..u64::MAX).unwrap() }
+impl LogContents {
+    pub fn read(log: &DiskLog) -> LogContents {
+        LogContents { bounds: log.bounds(), entries: log.read(0..u64::MAX).unwrap() }
     }
 }
 
 impl Model {
-    /// Goes on to the state after the fewest operations that make `found`, all the acknowledged ones among them.
-    pub fn advance(&mut self, operations: &[Operation], acknowledged: usize, found: &Found) -> Option<usize> {
+    /// Applies the shortest prefix of `operations` that includes the acknowledged ones and yields `found`. Returns its
+    /// length.
+    pub fn advance(
+        &mut self,
+        operations: &[Operation],
+        acknowledged: usize,
+        found: &LogContents,
+    ) -> Option<usize> {
         for (at, operation) in operations.iter().enumerate() {
-            if at >= acknowledged && self.is(found) {
+            if at >= acknowledged && self.matches(found) {
                 return Some(at);
             }
             self.apply(operation);
         }
-        self.is(found).then_some(operations.len())
+        self.matches(found).then_some(operations.len())
     }
 
     pub fn apply(&mut self, operation: &Operation) {
@@ -70,7 +76,7 @@ impl Model {
         }
     }
 
-    fn is(&self, found: &Found) -> bool {
+    fn matches(&self, found: &LogContents) -> bool {
         let Bounds { purged, last, vote, .. } = found.bounds;
         (purged, last, vote) == (self.purged, self.last, self.vote)
             && found.entries.len() == self.entries.len()
@@ -82,16 +88,16 @@ impl Model {
     }
 }
 
-/// The octets of an entry follow from its id: another one's, or half of them, are noticed.
+/// Returns an entry whose payload is derived from its id, so that a misplaced or partial payload is detected.
 pub fn entry(id: LogId, len: usize) -> Entry {
     let mut block = sha256(&[&id.term.to_be_bytes(), &id.index.to_be_bytes()]);
-    let mut octets = Vec::with_capacity(len + 32);
-    while octets.len() < len {
-        octets.extend_from_slice(&block);
+    let mut bytes = Vec::with_capacity(len + 32);
+    while bytes.len() < len {
+        bytes.extend_from_slice(&block);
         block[0] = block[0].wrapping_add(1);
     }
-    octets.truncate(len);
-    Entry { id, payload: Payload::Command(Arc::new(Secret::from(octets))) }
+    bytes.truncate(len);
+    Entry { id, payload: Payload::Command(Arc::new(Secret::from(bytes))) }
 }
 
 pub fn identity(phase: Phase) -> Identity {
@@ -105,5 +111,5 @@ pub fn identity(phase: Phase) -> Identity {
 }
 
 pub fn bind(dir: &Path, phase: Phase) {
-    DataDir::take(dir, None).unwrap().bind(&identity(phase)).unwrap();
+    DataDir::acquire(dir, None).unwrap().bind(&identity(phase)).unwrap();
 }

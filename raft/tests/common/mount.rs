@@ -1,7 +1,7 @@
-//! A `power` disk as a mounted file system: a real process works on it until its power is cut, its syncs fail, or it is full.
+//! Mounts a `power` disk as a file system, on which a real process can suffer power loss, failed syncs or a full disk.
 //!
-//! The kernel caches nothing of it, so every request of a process comes here. The test that mounts it must not hold the
-//! state while it uses files on it.
+//! The kernel caches nothing, so every request reaches this code. The mounting test must not hold the state lock while
+//! it accesses files on the mount.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -16,57 +16,58 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use super::power::{Fate, Inode, Node, Op, Power};
+use super::power::{Inode, MemoryDisk, Node, Op, OpOutcome};
 
 /// Nothing is cached.
 const TTL: Duration = Duration::ZERO;
 const BLOCK: u32 = 4096;
 
-/// What happens to the disk, counted in its syncs.
+/// The fault to inject, at a given count of syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum DiskFault {
     None,
-    /// Before this sync the power is cut: from then on every request fails.
+    /// Power is lost before this sync, and every later request fails.
     Cut(usize),
-    /// This one fails, and what was to be written is forgotten.
+    /// This sync fails, and its pending writes are discarded.
     FailSync(usize),
-    /// From this one on no write succeeds: the disk is broken,
+    /// From this sync on, writes fail with `EIO`.
     Broken(usize),
-    /// or full.
+    /// From this sync on, writes fail with `ENOSPC`.
     Full(usize),
 }
 
 struct State {
-    power: Power,
-    trouble: Trouble,
+    power: MemoryDisk,
+    fault: DiskFault,
     syncs: usize,
     off: bool,
-    /// Of the process: all belongs to it.
+    /// The ids of this process, which owns all files.
     uid: u32,
     gid: u32,
 }
 
-type Shared = Arc<(Mutex<State>, Condvar)>;
+type SharedState = Arc<(Mutex<State>, Condvar)>;
 
 pub struct Mounted {
-    shared: Shared,
+    shared: SharedState,
     dir: tempfile::TempDir,
     session: Option<BackgroundSession>,
 }
 
 impl Mounted {
-    /// The error says why there can be none here.
+    /// Mounts a new disk. The error states why this host cannot.
     pub fn new() -> Result<Mounted, String> {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().metadata().unwrap();
         let (uid, gid) = (own.uid(), own.gid());
-        let state = State { power: Power::new(), trouble: Trouble::None, syncs: 0, off: false, uid, gid };
+        let state =
+            State { power: MemoryDisk::new(), fault: DiskFault::None, syncs: 0, off: false, uid, gid };
         let shared = Arc::new((Mutex::new(state), Condvar::new()));
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName("pontoon-test".into())];
         let session = fuser::spawn_mount(Disk(shared.clone()), dir.path(), &config);
-        let session = session.map_err(|error| format!("no file system can be mounted: {error}"))?;
+        let session = session.map_err(|error| format!("cannot mount a file system: {error}"))?;
         Ok(Mounted { shared, dir, session: Some(session) })
     }
 
@@ -74,13 +75,13 @@ impl Mounted {
         self.dir.path().join("data")
     }
 
-    /// Of the syncs from now on.
-    pub fn expect(&self, trouble: Trouble) {
+    /// Schedules a fault, counting syncs from now.
+    pub fn inject(&self, fault: DiskFault) {
         let mut state = self.state();
-        (state.trouble, state.syncs) = (trouble, 0);
+        (state.fault, state.syncs) = (fault, 0);
     }
 
-    /// Returns when the power was cut, or when `ended` has become true.
+    /// Waits until the power is cut or `ended` returns true.
     pub fn wait_for_cut(&self, mut ended: impl FnMut() -> bool) {
         let mut state = self.state();
         while !state.off && !ended() {
@@ -88,12 +89,12 @@ impl Mounted {
         }
     }
 
-    /// Cuts the power, when it is not cut yet, and brings it back: of what was not synced, chance decides what is there.
+    /// Cuts the power if it is still on, and restores it. A random part of the unsynced data survives.
     pub fn restore(&self, rng: &mut SeededRng) {
         let mut state = self.state();
-        let fates = chance(state.power.pending(), rng);
-        state.power = state.power.cut(&fates);
-        (state.off, state.trouble) = (false, Trouble::None);
+        let outcomes = random_outcomes(state.power.pending(), rng);
+        state.power = state.power.cut(&outcomes);
+        (state.off, state.fault) = (false, DiskFault::None);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -103,7 +104,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Detached when something still holds it; it ends with this process.
+        // If the mount is still in use, it is detached and disappears with this process.
         let ended = self.session.take().map(BackgroundSession::umount_and_join);
         if let Some(Err(error)) = ended {
             eprintln!("the file system is still in use: {error}");
@@ -111,28 +112,32 @@ impl Drop for Mounted {
     }
 }
 
-/// All done, all lost, or each as it comes; one write is torn.
-fn chance(pending: &[Op], rng: &mut SeededRng) -> Vec<Fate> {
+/// Chooses outcomes for the pending operations: all done, all lost, or a random mix with one torn write.
+fn random_outcomes(pending: &[Op], rng: &mut SeededRng) -> Vec<OpOutcome> {
     let style = rng.u32() % 4;
-    let mut fates: Vec<Fate> =
-        pending
-            .iter()
-            .map(|_| {
-                if style == 0 || (style > 1 && rng.u32().is_multiple_of(2)) { Fate::Done } else { Fate::Lost }
-            })
-            .collect();
+    let mut outcomes: Vec<OpOutcome> = pending
+        .iter()
+        .map(|_| {
+            if style == 0 || (style > 1 && rng.u32().is_multiple_of(2)) {
+                OpOutcome::Done
+            } else {
+                OpOutcome::Lost
+            }
+        })
+        .collect();
     let torn = rng.u32() as usize % pending.len().max(1);
-    if let Some(Op::Write { octets, .. }) = pending.get(torn).filter(|_| style > 1) {
-        let place = rng.u32() as usize % octets.len();
-        fates[torn] = if rng.u32().is_multiple_of(2) { Fate::Before(place) } else { Fate::Behind(place) };
+    if let Some(Op::Write { bytes, .. }) = pending.get(torn).filter(|_| style > 1) {
+        let offset = rng.u32() as usize % bytes.len();
+        outcomes[torn] =
+            if rng.u32().is_multiple_of(2) { OpOutcome::Before(offset) } else { OpOutcome::After(offset) };
     }
-    fates
+    outcomes
 }
 
 impl State {
     fn attr(&self, inode: Inode) -> Result<FileAttr, Errno> {
         let (kind, perm, size) = match self.power.node(inode).ok_or(Errno::ENOENT)? {
-            Node::File(octets) => (FileType::RegularFile, 0o600, octets.len() as u64),
+            Node::File(bytes) => (FileType::RegularFile, 0o600, bytes.len() as u64),
             Node::Folder(_) => (FileType::Directory, 0o700, 0),
         };
         Ok(FileAttr {
@@ -165,20 +170,20 @@ impl State {
         self.attr(inode)
     }
 
-    fn unname(&mut self, folder: INodeNo, name: &OsStr) -> Result<(), Errno> {
+    fn unlink(&mut self, folder: INodeNo, name: &OsStr) -> Result<(), Errno> {
         self.find(folder, name)?;
-        self.power.carry_out(Op::Unname { folder: folder.0, name: text(name) });
+        self.power.execute(Op::Unlink { folder: folder.0, name: text(name) });
         Ok(())
     }
 
     fn sync(&mut self, inode: Inode) -> Result<(), Errno> {
         self.syncs += 1;
-        match self.trouble {
-            Trouble::Cut(at) if at == self.syncs => {
+        match self.fault {
+            DiskFault::Cut(at) if at == self.syncs => {
                 self.off = true;
                 Err(Errno::EIO)
             }
-            Trouble::FailSync(at) if at == self.syncs => {
+            DiskFault::FailSync(at) if at == self.syncs => {
                 self.power.fail_sync(inode);
                 Err(Errno::EIO)
             }
@@ -190,9 +195,9 @@ impl State {
     }
 
     fn check_room(&self) -> Result<(), Errno> {
-        match self.trouble {
-            Trouble::Full(from) if self.syncs >= from => Err(Errno::ENOSPC),
-            Trouble::Broken(from) if self.syncs >= from => Err(Errno::EIO),
+        match self.fault {
+            DiskFault::Full(from) if self.syncs >= from => Err(Errno::ENOSPC),
+            DiskFault::Broken(from) if self.syncs >= from => Err(Errno::EIO),
             _ => Ok(()),
         }
     }
@@ -202,7 +207,7 @@ fn text(name: &OsStr) -> String {
     name.to_string_lossy().into_owned()
 }
 
-struct Disk(Shared);
+struct Disk(SharedState);
 
 impl Disk {
     fn with<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Errno>) -> Result<T, Errno> {
@@ -258,7 +263,7 @@ impl Filesystem for Disk {
     ) {
         let set = self.with(|state| {
             if let Some(size) = size {
-                state.power.carry_out(Op::SetSize { file: ino.0, size: size as usize });
+                state.power.execute(Op::SetSize { file: ino.0, size: size as usize });
             }
             state.attr(ino.0)
         });
@@ -314,12 +319,12 @@ impl Filesystem for Disk {
         reply: ReplyData,
     ) {
         let read = self.with(|state| {
-            let octets = state.power.octets(ino.0).ok_or(Errno::EISDIR)?;
-            let begin = octets.len().min(offset as usize);
-            Ok(octets[begin..octets.len().min(begin + size as usize)].to_vec())
+            let bytes = state.power.contents(ino.0).ok_or(Errno::EISDIR)?;
+            let begin = bytes.len().min(offset as usize);
+            Ok(bytes[begin..bytes.len().min(begin + size as usize)].to_vec())
         });
         match read {
-            Ok(octets) => reply.data(&octets),
+            Ok(bytes) => reply.data(&bytes),
             Err(error) => reply.error(error),
         }
     }
@@ -338,8 +343,8 @@ impl Filesystem for Disk {
     ) {
         let written = self.with(|state| {
             state.check_room()?;
-            let octets = data.to_vec();
-            state.power.carry_out(Op::Write { file: ino.0, at: offset as usize, octets });
+            let bytes = data.to_vec();
+            state.power.execute(Op::Write { file: ino.0, at: offset as usize, bytes });
             Ok(())
         });
         match written {
@@ -361,14 +366,14 @@ impl Filesystem for Disk {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.done(reply, |state| state.unname(parent, name));
+        self.done(reply, |state| state.unlink(parent, name));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         self.done(reply, |state| {
             let inode = state.find(parent, name)?;
             match state.power.names(inode) {
-                Some(names) if names.is_empty() => state.unname(parent, name),
+                Some(names) if names.is_empty() => state.unlink(parent, name),
                 _ => Err(Errno::ENOTEMPTY),
             }
         });
@@ -388,7 +393,7 @@ impl Filesystem for Disk {
         self.done(reply, |state| {
             state.find(parent, name)?;
             let (from, to) = ((parent.0, text(name)), (newparent.0, text(newname)));
-            state.power.carry_out(Op::Rename { from, to });
+            state.power.execute(Op::Rename { from, to });
             Ok(())
         });
     }

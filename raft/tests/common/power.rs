@@ -1,37 +1,37 @@
-//! A disk in memory that can lose its power.
+//! An in-memory disk that can lose power.
 //!
 //! ```text
-//!   now       what programs see                 safe     what was synced
-//!   pending   what happened since, in order: of it, any part may have reached the disk
+//!   now       the contents that programs see       safe     the contents that were synced
+//!   pending   the operations since then, in order; any subset may have reached the disk
 //! ```
 //!
-//! Stricter than most file systems: a name is safe when its directory was synced, contents when the file was. Writes
-//! reach the disk in any order, and one that was under way is torn at any octet.
+//! The model is stricter than most file systems: a name is durable only once its directory is synced, and contents once
+//! the file is. Writes reach the disk in any order, and a write in progress can be torn at any byte.
 
 use std::collections::BTreeMap;
 
-/// A file or folder, whatever its name.
+/// The identity of a file or directory, independent of its name.
 pub type Inode = u64;
 pub const ROOT: Inode = 1;
 
 #[derive(Clone, Debug)]
 pub enum Op {
-    Name { folder: Inode, name: String, inode: Inode },
-    Unname { folder: Inode, name: String },
+    Link { folder: Inode, name: String, inode: Inode },
+    Unlink { folder: Inode, name: String },
     Rename { from: (Inode, String), to: (Inode, String) },
-    Write { file: Inode, at: usize, octets: Vec<u8> },
+    Write { file: Inode, at: usize, bytes: Vec<u8> },
     SetSize { file: Inode, size: usize },
 }
 
-/// What becomes of an operation when the power is cut.
+/// The outcome of a pending operation after a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum OpOutcome {
     Done,
     Lost,
-    /// Of a write, only the octets before this one are there.
+    /// Only the bytes of a write before this offset reached the disk.
     Before(usize),
-    /// Only those from this one on.
-    Behind(usize),
+    /// Only the bytes from this offset on reached the disk.
+    After(usize),
 }
 
 #[derive(Clone, Debug)]
@@ -41,17 +41,17 @@ pub enum Node {
 }
 
 #[derive(Clone, Debug)]
-pub struct Power {
+pub struct MemoryDisk {
     now: BTreeMap<Inode, Node>,
     safe: BTreeMap<Inode, Node>,
     pending: Vec<Op>,
 }
 
-impl Power {
-    /// A disk with an empty folder.
-    pub fn new() -> Power {
+impl MemoryDisk {
+    /// Creates a disk with an empty root directory.
+    pub fn new() -> MemoryDisk {
         let nodes = BTreeMap::from([(ROOT, Node::Folder(BTreeMap::new()))]);
-        Power { now: nodes.clone(), safe: nodes, pending: Vec::new() }
+        MemoryDisk { now: nodes.clone(), safe: nodes, pending: Vec::new() }
     }
 
     pub fn node(&self, inode: Inode) -> Option<&Node> {
@@ -65,81 +65,84 @@ impl Power {
         }
     }
 
-    pub fn octets(&self, file: Inode) -> Option<&[u8]> {
+    pub fn contents(&self, file: Inode) -> Option<&[u8]> {
         match self.now.get(&file)? {
             Node::File(octets) => Some(octets),
             Node::Folder(_) => None,
         }
     }
 
-    /// Makes an empty file or folder under a name.
+    /// Creates an empty file or directory.
     pub fn make(&mut self, folder: Inode, name: &str, node: Node) -> Inode {
         let inode = 1 + self.now.keys().next_back().copied().unwrap_or(ROOT);
         self.now.insert(inode, node.clone());
         self.safe.insert(inode, node);
-        self.carry_out(Op::Name { folder, name: name.to_owned(), inode });
+        self.execute(Op::Link { folder, name: name.to_owned(), inode });
         inode
     }
 
-    pub fn carry_out(&mut self, op: Op) {
-        apply(&mut self.now, &op, Fate::Done);
+    pub fn execute(&mut self, op: Op) {
+        apply(&mut self.now, &op, OpOutcome::Done);
         self.pending.push(op);
     }
 
     pub fn sync(&mut self, inode: Inode) {
         for op in self.take_pending(inode) {
-            apply(&mut self.safe, &op, Fate::Done);
+            apply(&mut self.safe, &op, OpOutcome::Done);
         }
     }
 
-    /// A sync that fails, as Linux does it: what was to be written is forgotten, and goes on to be shown to programs.
+    /// Fails a sync as Linux does: the pending writes never reach the disk but stay visible to programs.
     pub fn fail_sync(&mut self, inode: Inode) {
         self.take_pending(inode);
     }
 
     fn take_pending(&mut self, inode: Inode) -> Vec<Op> {
-        let (of_it, others) = std::mem::take(&mut self.pending).into_iter().partition(|op| op.is_of(inode));
+        let (matching, others) =
+            std::mem::take(&mut self.pending).into_iter().partition(|op| op.affects(inode));
         self.pending = others;
-        of_it
+        matching
     }
 
     pub fn pending(&self) -> &[Op] {
         &self.pending
     }
 
-    /// The disk when the power is back, after these fates of what was pending.
-    pub fn cut(&self, fates: &[Fate]) -> Power {
-        assert_eq!(fates.len(), self.pending.len());
+    /// Returns the disk after a power loss in which the pending operations had these outcomes.
+    pub fn cut(&self, results: &[OpOutcome]) -> MemoryDisk {
+        assert_eq!(results.len(), self.pending.len());
         let mut safe = self.safe.clone();
-        for (op, fate) in self.pending.iter().zip(fates) {
-            apply(&mut safe, op, *fate);
+        for (op, outcome) in self.pending.iter().zip(results) {
+            apply(&mut safe, op, *outcome);
         }
-        Power { now: safe.clone(), safe, pending: Vec::new() }
+        MemoryDisk { now: safe.clone(), safe, pending: Vec::new() }
     }
 
-    /// What may come of a cut now: each of the latest operations done or lost, the older ones alike, and one write torn at
-    /// each kind of place while the others are done, or lost.
-    pub fn outcomes(&self) -> Vec<Vec<Fate>> {
+    /// Enumerates the possible results of a power loss now: every done/lost combination of the latest operations, with
+    /// the older ones all done or all lost; and each write torn at each kind of offset, with the others all done or all
+    /// lost.
+    pub fn outcomes(&self) -> Vec<Vec<OpOutcome>> {
         const EACH: usize = 5;
         let count = self.pending.len();
         let older = count.saturating_sub(EACH);
-        let alike = if older > 0 { &[Fate::Done, Fate::Lost][..] } else { &[Fate::Done] };
+        let alike = if older > 0 { &[OpOutcome::Done, OpOutcome::Lost][..] } else { &[OpOutcome::Done] };
         let mut outcomes = Vec::new();
         for old in alike {
             for chosen in 0..1_u32 << (count - older) {
-                let each = (0..count - older).map(|at| [Fate::Lost, Fate::Done][(chosen >> at & 1) as usize]);
+                let each = (0..count - older)
+                    .map(|at| [OpOutcome::Lost, OpOutcome::Done][(chosen >> at & 1) as usize]);
                 outcomes.push([vec![*old; older], each.collect()].concat());
             }
         }
         for (torn, op) in self.pending.iter().enumerate() {
-            for place in op.places() {
-                for (fate, others) in [Fate::Before(place), Fate::Behind(place)]
+            for offset in op.tear_offsets() {
+                for (outcome, others) in [OpOutcome::Before(offset), OpOutcome::After(offset)]
                     .into_iter()
-                    .flat_map(|fate| [(fate, Fate::Done), (fate, Fate::Lost)])
+                    .flat_map(|outcome| [(outcome, OpOutcome::Done), (outcome, OpOutcome::Lost)])
                 {
-                    let mut fates = vec![others; count];
-                    fates[torn] = fate;
-                    outcomes.push(fates);
+                    let mut results = vec![others; count];
+                    results[torn] = outcome;
+                    outcomes.push(results);
                 }
             }
         }
@@ -148,32 +151,32 @@ impl Power {
 }
 
 impl Op {
-    fn is_of(&self, inode: Inode) -> bool {
+    fn affects(&self, inode: Inode) -> bool {
         match self {
-            Op::Name { folder, .. } | Op::Unname { folder, .. } => *folder == inode,
+            Op::Link { folder, .. } | Op::Unlink { folder, .. } => *folder == inode,
             Op::Rename { from, to } => from.0 == inode || to.0 == inode,
             Op::Write { file, .. } | Op::SetSize { file, .. } => *file == inode,
         }
     }
 
-    /// Where a write may be torn: at, before and behind each sector's begin, and inside of the first and the last one.
-    fn places(&self) -> Vec<usize> {
-        let Op::Write { at, octets, .. } = self else { return Vec::new() };
+    /// Returns the offsets at which to tear a write: around each sector boundary, and inside the first and last sector.
+    fn tear_offsets(&self) -> Vec<usize> {
+        let Op::Write { at, bytes, .. } = self else { return Vec::new() };
         let first = at.next_multiple_of(512) - at;
         let sectors =
-            (first..octets.len()).step_by(512).flat_map(|sector| [sector.max(1) - 1, sector, sector + 1]);
-        let inside = [1, 4, 8, 12, 44, 49, octets.len() / 2, octets.len() - 1];
-        let mut places: Vec<usize> =
-            sectors.chain(inside).filter(|at| (1..octets.len()).contains(at)).collect();
-        places.sort_unstable();
-        places.dedup();
-        places
+            (first..bytes.len()).step_by(512).flat_map(|sector| [sector.max(1) - 1, sector, sector + 1]);
+        let inside = [1, 4, 8, 12, 44, 49, bytes.len() / 2, bytes.len() - 1];
+        let mut offsets: Vec<usize> =
+            sectors.chain(inside).filter(|at| (1..bytes.len()).contains(at)).collect();
+        offsets.sort_unstable();
+        offsets.dedup();
+        offsets
     }
 }
 
-/// What does not fit any more, since something before it was lost, has no effect.
-fn apply(nodes: &mut BTreeMap<Inode, Node>, op: &Op, fate: Fate) {
-    if fate == Fate::Lost {
+/// Applies `op`. It has no effect if it depends on an earlier operation that was lost.
+fn apply(nodes: &mut BTreeMap<Inode, Node>, op: &Op, outcome: OpOutcome) {
+    if outcome == OpOutcome::Lost {
         return;
     }
     let mut names = |folder: &Inode, change: &mut dyn FnMut(&mut BTreeMap<String, Inode>)| {
@@ -182,10 +185,10 @@ fn apply(nodes: &mut BTreeMap<Inode, Node>, op: &Op, fate: Fate) {
         }
     };
     match op {
-        Op::Name { folder, name, inode } => names(folder, &mut |names| {
+        Op::Link { folder, name, inode } => names(folder, &mut |names| {
             names.insert(name.clone(), *inode);
         }),
-        Op::Unname { folder, name } => names(folder, &mut |names| {
+        Op::Unlink { folder, name } => names(folder, &mut |names| {
             names.remove(name);
         }),
         Op::Rename { from, to } => {
@@ -202,16 +205,16 @@ fn apply(nodes: &mut BTreeMap<Inode, Node>, op: &Op, fate: Fate) {
                 content.resize(*size, 0);
             }
         }
-        Op::Write { file, at, octets } => {
-            let range = match fate {
-                Fate::Before(end) => 0..end,
-                Fate::Behind(begin) => begin..octets.len(),
-                Fate::Done | Fate::Lost => 0..octets.len(),
+        Op::Write { file, at, bytes } => {
+            let range = match outcome {
+                OpOutcome::Before(end) => 0..end,
+                OpOutcome::After(begin) => begin..bytes.len(),
+                OpOutcome::Done | OpOutcome::Lost => 0..bytes.len(),
             };
             if let Some(Node::File(content)) = nodes.get_mut(file) {
                 let end = at + range.end;
                 content.resize(content.len().max(end), 0);
-                content[at + range.start..end].copy_from_slice(&octets[range]);
+                content[at + range.start..end].copy_from_slice(&bytes[range]);
             }
         }
     }

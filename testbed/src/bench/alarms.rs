@@ -1,5 +1,5 @@
-//! False alarms: how often a healthy cluster moves segments or elects a leader although nobody has failed, with every
-//! processor of the machine busy and the shipped timing.
+//! False alarms: how often a healthy cluster moves segments or elects a leader without a failure, with all CPUs busy
+//! and the default timing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,37 +10,37 @@ use super::Extent;
 use super::setup::gateway;
 use super::table::{Cell, Table};
 use crate::net::client::Tunnel;
-use crate::net::world::Bed;
-use crate::net::world::cluster::{Cluster, Shape};
-use crate::net::world::probe::Pulse;
+use crate::net::world::TestEnv;
+use crate::net::world::cluster::{Cluster, ClusterSpec};
+use crate::net::world::probe::EchoProbe;
 use crate::support::outcome::Result;
 
-const EVERY: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let time = Duration::from_secs(extent.choose(15, 600));
-    let cluster = Cluster::start(bed, Shape::default(), &gateway().toml())?;
+    let cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
     let tunnel = Tunnel::open(&cluster.client)?;
     let mut table = Table::new(
-        format!("three nodes with a tunnel, {} s each, nobody fails", time.as_secs()),
+        format!("three nodes with a tunnel, {} s each, no failures", time.as_secs()),
         &["processors", "handovers", "handovers/h", "elections", "elections/h", "longest silence ms"],
     );
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    for (name, threads) in [("all busy", threads), ("idle besides", 0)] {
+    for (name, threads) in [("all busy", threads), ("otherwise idle", 0)] {
         let busy = Busy::start(threads);
         let before = Alarms::count(&cluster)?;
-        let pulse = Pulse::start(&cluster.client, tunnel.inner, EVERY)?;
-        let begun = Instant::now();
+        let probe = EchoProbe::start(&cluster.client, tunnel.inner, PROBE_INTERVAL)?;
+        let started = Instant::now();
         std::thread::sleep(time);
-        let silence = pulse.longest_silence(begun);
+        let outage = probe.longest_silence(started);
         let after = Alarms::count(&cluster)?;
         drop(busy);
         let per_hour = |count: usize| Cell::Number(count as f64 * 3600.0 / time.as_secs_f64());
         let (handovers, elections) = (after.handovers - before.handovers, after.elections - before.elections);
-        // The other half takes as long again.
-        bed.note(format_args!(
-            "{name}: {handovers} handovers, {elections} elections, {} ms without an answer at most",
-            silence.as_millis()
+        // Report progress, because the second half takes as long again.
+        env.note(format_args!(
+            "{name}: {handovers} handovers, {elections} elections, longest outage {} ms",
+            outage.as_millis()
         ));
         table.row(vec![
             name.into(),
@@ -48,13 +48,13 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
             per_hour(handovers),
             Cell::Text(elections.to_string()),
             per_hour(elections),
-            Cell::Number(silence.as_secs_f64() * 1e3),
+            Cell::Number(outage.as_secs_f64() * 1e3),
         ]);
     }
     Ok(vec![table])
 }
 
-/// What all nodes together have told so far.
+/// Event counts over all nodes.
 struct Alarms {
     handovers: usize,
     elections: usize,
@@ -67,7 +67,7 @@ impl Alarms {
             .iter()
             .filter(|(_, event)| event["kind"] == "handover" && event["cause"] == "failure")
             .count();
-        // Each node tells of a new leader once; the terms tell elections apart.
+        // Every node reports each new leader, so count distinct terms.
         let leaders = events.iter().filter(|(_, event)| event["what"] == "leader");
         let mut terms: Vec<u64> = leaders.filter_map(|(_, event)| event["term"].as_u64()).collect();
         terms.sort_unstable();
@@ -76,17 +76,17 @@ impl Alarms {
     }
 }
 
-/// Threads that do nothing as fast as they can, until dropped.
+/// Threads that busy-loop until dropped.
 struct Busy {
-    ending: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Busy {
     fn start(count: usize) -> Busy {
-        let ending = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let spin = || {
-            let seen = ending.clone();
+            let seen = stop.clone();
             std::thread::spawn(move || {
                 while !seen.load(Ordering::Relaxed) {
                     std::hint::spin_loop();
@@ -94,13 +94,13 @@ impl Busy {
             })
         };
         let threads = (0..count).map(|_| spin()).collect();
-        Busy { ending, threads }
+        Busy { stop, threads }
     }
 }
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }

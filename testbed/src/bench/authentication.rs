@@ -1,35 +1,35 @@
-//! What each way of proving who one is costs: whole connects by our own client, by pre-shared key, certificates of two kinds, and
-//! name and password; to one node, to three, and to strongSwan.
+//! The cost of each authentication method: complete connects by the built-in client with a pre-shared key, two kinds of
+//! certificates, and a password, to one node, three nodes, and strongSwan.
 //!
-//! All gateways get the configuration of a method, then they are measured in turn. Each client does as much work as the
-//! gateway and shares the machine with it, so rates are of both together; the gateway's processor time is its own.
+//! All gateways are configured for a method and then measured alternately. Each client does as much work as the gateway
+//! and shares the machine with it, so the rates reflect both; the gateway's CPU time is measured separately.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::{Authorities, Credential};
+use crypto::certificate::{Credential, TrustStore};
 use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, User};
 use node::io::clock::{Clock, SystemClock};
 
 use super::Extent;
-use super::measure::{Figures, measure_all};
+use super::measure::{CpuUsage, measure_all};
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::fixtures::single_node::{ALICE, Certified, Gateway};
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::client::{Connected, Crowd, ESP, IKE, Proof};
-use crate::net::world::cluster::{Cluster, Shape};
+use crate::net::client::{ClientCredentials, ClientPool, ConnectStats, ESP, IKE};
+use crate::net::world::cluster::{Cluster, ClusterSpec};
 use crate::net::world::netns::Netns;
-use crate::net::world::{Bed, World, eventually};
-use crate::support::ca::{Authority, Issued, Key};
+use crate::net::world::{TestEnv, World, eventually};
+use crate::support::ca::{Ca, Issued, Key};
 use crate::support::outcome::{Context, Result, Stop};
 
 const PASSWORD: &str = "through the looking-glass";
-/// How long strongSwan may take to give up the addresses of clients that have gone.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time allowed for strongSwan to release the addresses of disconnected clients.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Both sides in the same way, but for passwords: there the gateway has a certificate.
+/// An authentication method. Both sides use it, except that with passwords the gateway uses a certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
     Psk,
@@ -44,64 +44,72 @@ const METHODS: [(&str, Method); 4] = [
     ("EAP-MSCHAPv2, RSA 2048", Method::Password),
 ];
 
-/// One method for all contenders: ours, strongSwan as the gateway, and their clients.
+/// The configuration of one method for pontoon, for strongSwan as the gateway, and for the clients.
 struct Prepared {
-    ours: Gateway,
+    pontoon: Gateway,
     strongswan: Connection,
-    clients: Proof,
+    clients: ClientCredentials,
 }
 
 enum Contender {
-    Ours { name: &'static str, cluster: Cluster },
-    // What runs before the world that it runs in.
+    Pontoon { name: &'static str, cluster: Cluster },
+    // Drop order: the daemon before its namespaces.
     Strongswan { charon: Charon, world: World, with_passwords: bool },
 }
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let mut contenders = Vec::new();
     for (name, nodes) in [("one node", 1), ("three nodes", 3)] {
-        let cluster = Cluster::start(bed, Shape { nodes, ..Shape::default() }, &gateway().toml())?;
-        contenders.push(Contender::Ours { name, cluster });
+        let cluster =
+            Cluster::start(env, ClusterSpec { nodes, ..ClusterSpec::default() }, &gateway().toml())?;
+        contenders.push(Contender::Pontoon { name, cluster });
     }
-    match strongswan(bed) {
+    match strongswan(env) {
         Ok(contender) => contenders.push(contender),
-        Err(stop) if stop.is_skip() => println!("   strongSwan is left out: {stop}"),
+        Err(stop) if stop.is_skip() => println!("   strongSwan is skipped: {stop}"),
         Err(stop) => return Err(stop),
     }
     let loads = extent.choose([(1, 20), (64, 128)], [(1, 100), (64, 512)]);
     let rounds = extent.choose(1, 3);
     let mut table = Table::new(
-        format!("our own clients, {IKE} / {ESP}, {rounds} rounds in turn; all deleted after each round"),
+        format!(
+            "built-in clients, {IKE} / {ESP}, {rounds} alternating rounds; all SAs deleted after each round"
+        ),
         &["proof", "gateway", "at once", "set-ups/s", "p50 ms", "p99 ms", "gateway CPU ms each"],
     )
-    .note("p50, p99: from IKE_SA_INIT to the last reply of IKE_AUTH; ours is on disk by then, strongSwan's in memory")
-    .note("gateway CPU: of all nodes together");
-    let root = Authority::root("test");
+    .note(
+        "p50, p99: from IKE_SA_INIT to the last IKE_AUTH response; pontoon's SA is on disk by then, \
+         strongSwan's in memory",
+    )
+    .note("gateway CPU: sum over all nodes");
+    let root = Ca::root("test");
     for (name, method) in METHODS {
-        let prepared = method.prepare(bed, &root)?;
-        let able: Vec<&Contender> = contenders.iter().filter(|contender| contender.knows(method)).collect();
-        able.iter().try_for_each(|contender| contender.configure(&prepared))?;
-        let mut found: Vec<Found> = Vec::new();
-        found.resize_with(loads.len() * able.len(), Found::default);
+        let prepared = method.prepare(env, &root)?;
+        let supported: Vec<&Contender> =
+            contenders.iter().filter(|contender| contender.supports(method)).collect();
+        supported.iter().try_for_each(|contender| contender.configure(&prepared))?;
+        let mut samples: Vec<Rounds> = Vec::new();
+        samples.resize_with(loads.len() * supported.len(), Rounds::default);
         for _ in 0..rounds {
-            for (row, &(at_once, count)) in loads.iter().enumerate() {
-                for (place, contender) in able.iter().enumerate() {
-                    let connected = contender.connect(&prepared.clients, count, at_once);
-                    let (connected, figures) = connected.context(format!("{name}, {}", contender.name()))?;
-                    found[row * able.len() + place].add(&connected, &figures);
+            for (row, &(concurrency, count)) in loads.iter().enumerate() {
+                for (place, contender) in supported.iter().enumerate() {
+                    let connected = contender.connect(&prepared.clients, count, concurrency);
+                    let (connected, usage) = connected.context(format!("{name}, {}", contender.name()))?;
+                    samples[row * supported.len() + place].add(&connected, &usage);
                 }
             }
         }
-        for (at, found) in found.iter().enumerate() {
-            let ((at_once, _), contender) = (loads[at / able.len()], able[at % able.len()]);
+        for (at, samples) in samples.iter().enumerate() {
+            let ((concurrency, _), contender) =
+                (loads[at / supported.len()], supported[at % supported.len()]);
             table.row(vec![
                 name.into(),
                 contender.name().into(),
-                Cell::Text(at_once.to_string()),
-                Cell::spread(&found.per_second),
-                Cell::spread(&found.p50_ms),
-                Cell::spread(&found.p99_ms),
-                Cell::spread(&found.cpu_ms),
+                Cell::Text(concurrency.to_string()),
+                Cell::spread(&samples.per_second),
+                Cell::spread(&samples.p50_ms),
+                Cell::spread(&samples.p99_ms),
+                Cell::spread(&samples.cpu_ms),
             ]);
         }
     }
@@ -110,55 +118,55 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
 
 /// The rounds of one row.
 #[derive(Default)]
-struct Found {
+struct Rounds {
     per_second: Vec<f64>,
     p50_ms: Vec<f64>,
     p99_ms: Vec<f64>,
     cpu_ms: Vec<f64>,
 }
 
-impl Found {
-    fn add(&mut self, connected: &Connected, figures: &Figures) {
+impl Rounds {
+    fn add(&mut self, connected: &ConnectStats, usage: &CpuUsage) {
         let took_ms = sorted(&connected.took_ms);
         let count = took_ms.len() as f64;
         self.per_second.push(count / connected.elapsed.as_secs_f64());
         self.p50_ms.extend(quantile(&took_ms, 0.5));
         self.p99_ms.extend(quantile(&took_ms, 0.99));
-        self.cpu_ms.push(figures.threads_cpu_s * 1e3 / count);
+        self.cpu_ms.push(usage.threads_cpu_s * 1e3 / count);
     }
 }
 
 impl Method {
-    fn prepare(self, bed: &Bed, root: &Authority) -> Result<Prepared> {
-        // All clients are one user, who has as many devices as he likes.
-        let mut ours = Gateway { unique: "never", ..gateway() };
+    fn prepare(self, env: &TestEnv, root: &Ca) -> Result<Prepared> {
+        // All clients share one identity, so allow any number of SAs per user.
+        let mut pontoon = Gateway { unique: "never", ..gateway() };
         let mut strongswan = Connection::gateway().suites(IKE, ESP);
-        let mut clients = Proof::default();
+        let mut clients = ClientCredentials::default();
         let key = match self {
-            Method::Psk => return Ok(Prepared { ours, strongswan, clients }),
+            Method::Psk => return Ok(Prepared { pontoon, strongswan, clients }),
             Method::Certificates(key) => key,
             Method::Password => Key::Rsa,
         };
         let own = root.issue("gateway", &["gw"], key);
-        let certified = Certified::new(bed.path(&format!("certificates-{key:?}")), &own, root)?;
-        let mut authorities = Authorities::default();
-        authorities.add(root.certificate.as_bytes()).map_err(|_| Stop::from("the root cannot be read"))?;
+        let certified = CertificateAuth::new(env.path(&format!("certificates-{key:?}")), &own, root)?;
+        let mut trust_store = TrustStore::default();
+        trust_store.add(root.certificate.as_bytes()).map_err(|_| Stop::from("cannot read the root CA"))?;
         clients.name = Some(ALICE.to_owned());
         clients.certificates = Certificates {
             own: None,
-            authorities: Some(Arc::new(authorities)),
+            trust_store: Some(Arc::new(trust_store)),
             epoch_s: SystemClock.utc().since(SystemClock.now()) / 1_000,
         };
         if self == Method::Password {
-            ours.certified = Some(certified.with_password(PASSWORD)?);
+            pontoon.certified = Some(certified.with_password(PASSWORD)?);
             strongswan = strongswan.for_user(&own, (ALICE, PASSWORD));
             clients.user = Some(User { name: ALICE.to_owned(), password: PasswordHash::of(PASSWORD) });
         } else {
-            ours.certified = Some(certified);
-            strongswan = strongswan.certified(&own, root);
+            pontoon.certified = Some(certified);
+            strongswan = strongswan.with_certificate(&own, root);
             clients.certificates.own = Some(Arc::new(credential(&root.issue(ALICE, &[ALICE], key))?));
         }
-        Ok(Prepared { ours, strongswan, clients })
+        Ok(Prepared { pontoon, strongswan, clients })
     }
 }
 
@@ -167,12 +175,12 @@ fn credential(issued: &Issued) -> Result<Credential> {
     read.map_err(|why| Stop::from(format!("the client's certificate: {why:?}")))
 }
 
-fn strongswan(bed: &Bed) -> Result<Contender> {
+fn strongswan(env: &TestEnv) -> Result<Contender> {
     Charon::require()?;
-    let world = World::new(bed)?;
-    world.give_service_addresses_to_kernel()?;
+    let world = World::new(env)?;
+    world.assign_service_addresses()?;
     let with_passwords = Charon::require_passwords().is_ok();
-    // As in `setup`: it would turn most of a crowd behind one address away.
+    // As in `setup`: DoS protection would reject most clients, which share one address.
     let settings = Settings { dos_protection: false, passwords: with_passwords, ..Settings::default() };
     let charon = Charon::start(&world.gateway, &world.path("gateway"), &settings)?;
     Ok(Contender::Strongswan { charon, world, with_passwords })
@@ -181,59 +189,62 @@ fn strongswan(bed: &Bed) -> Result<Contender> {
 impl Contender {
     fn name(&self) -> &'static str {
         match self {
-            Contender::Ours { name, .. } => name,
+            Contender::Pontoon { name, .. } => name,
             Contender::Strongswan { .. } => "strongSwan",
         }
     }
 
-    /// strongSwan has a plugin for passwords that not every machine has.
-    fn knows(&self, method: Method) -> bool {
+    /// Returns whether it supports `method`. strongSwan's password plugin is not installed on every machine.
+    fn supports(&self, method: Method) -> bool {
         match self {
-            Contender::Ours { .. } => true,
+            Contender::Pontoon { .. } => true,
             Contender::Strongswan { with_passwords, .. } => method != Method::Password || *with_passwords,
         }
     }
 
     fn configure(&self, prepared: &Prepared) -> Result {
         match self {
-            Contender::Ours { cluster, .. } => {
-                cluster.any()?.apply(&prepared.ours.toml())?;
+            Contender::Pontoon { cluster, .. } => {
+                cluster.any()?.apply(&prepared.pontoon.toml())?;
                 cluster.edges().try_for_each(|edge| cluster.node(edge).wait_ready())
             }
-            Contender::Strongswan { charon, .. } => {
-                eventually(PATIENCE, || charon.load(&prepared.strongswan))
-            }
+            Contender::Strongswan { charon, .. } => eventually(TIMEOUT, || charon.load(&prepared.strongswan)),
         }
     }
 
     fn client(&self) -> &Netns {
         match self {
-            Contender::Ours { cluster, .. } => &cluster.client,
+            Contender::Pontoon { cluster, .. } => &cluster.client,
             Contender::Strongswan { world, .. } => &world.client,
         }
     }
 
     fn pids(&self) -> Result<Vec<u32>> {
         match self {
-            Contender::Ours { cluster, .. } => {
-                let pid = |edge| cluster.node(edge).pid().context("a node does not run");
+            Contender::Pontoon { cluster, .. } => {
+                let pid = |edge| cluster.node(edge).pid().context("a node is not running");
                 cluster.edges().map(pid).collect()
             }
             Contender::Strongswan { charon, .. } => Ok(vec![charon.pid()]),
         }
     }
 
-    fn connect(&self, clients: &Proof, count: usize, at_once: usize) -> Result<(Connected, Figures)> {
+    fn connect(
+        &self,
+        clients: &ClientCredentials,
+        count: usize,
+        concurrency: usize,
+    ) -> Result<(ConnectStats, CpuUsage)> {
         let (pids, clients) = (self.pids()?, clients.clone());
-        self.client().within(move || -> Result<(Connected, Figures)> {
-            let mut crowd = Crowd::proving(clients)?;
+        self.client().within(move || -> Result<(ConnectStats, CpuUsage)> {
+            let mut pool = ClientPool::with_credentials(clients)?;
             let mut connected = None;
-            let figures = measure_all(&pids, || {
-                connected = Some(crowd.connect(count, at_once)?);
+            let usage = measure_all(&pids, || {
+                connected = Some(pool.connect(count, concurrency)?);
                 Ok(0)
             })?;
-            crowd.disconnect()?;
-            Ok((connected.context("nothing was measured")?, figures))
+            pool.disconnect()?;
+            Ok((connected.context("nothing was measured")?, usage))
         })?
     }
 }

@@ -1,39 +1,39 @@
-//! How long a commit takes that survives the loss of power, by the number of proposers, and how many fit in a second.
+//! Latency and rate of durable commits, by the number of proposers.
 //!
-//! Directly on the log of a cluster of one. Each command is as long as the record of a new IKE SA with its reply, and
-//! is refused when it is applied, so that the state does not grow: what is measured is the way through the log.
+//! Runs directly on the log of a single-node cluster. Each command is as large as the record of a new IKE SA with its
+//! response. It is refused when applied, so the state does not grow and only the log is measured.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipsec::types::Millis;
-use raft::state::{Command, Configure, NewMember, speaks};
+use raft::state::{Command, Configure, NewMember, supported_version};
 use raft::store::Engine;
 use raft::transport::NoLinks;
 use raft::{Cluster, Opened, Options, ProposeError, timing};
 
 use super::Extent;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::net::world::Bed;
+use crate::net::world::TestEnv;
 use crate::support::outcome::{Context, Result, Stop};
 
 const PROPOSERS: [usize; 3] = [1, 16, 128];
-const OCTETS: usize = 1_500;
+const COMMAND_BYTES: usize = 1_500;
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let (rounds, time) = extent.choose((1, Duration::from_secs(1)), (5, Duration::from_secs(4)));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.context("runtime")?;
     let mut runs: Vec<Vec<Measured>> = PROPOSERS.map(|_| Vec::new()).into();
     for round in 0..rounds {
         for (proposers, runs) in PROPOSERS.into_iter().zip(&mut runs) {
-            let dir = bed.path(&format!("log-{round}-{proposers}"));
+            let dir = env.path(&format!("log-{round}-{proposers}"));
             runs.push(runtime.block_on(measure(&dir, proposers, time))?);
         }
     }
     let mut table = Table::new(
-        format!("{OCTETS} octets a command, {rounds} rounds of {} s", time.as_secs()),
+        format!("{COMMAND_BYTES} bytes per command, {rounds} rounds of {} s", time.as_secs()),
         &[
             "proposers",
             "commits/s",
@@ -44,7 +44,7 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
             "fsync p99 ms",
         ],
     )
-    .note("fsync quantiles are upper bounds of buckets, right to 19 %");
+    .note("fsync quantiles are bucket upper bounds, accurate to 19 %");
     for (proposers, runs) in PROPOSERS.into_iter().zip(&runs) {
         let column = |value: fn(&Measured) -> f64| Cell::spread(&runs.iter().map(value).collect::<Vec<_>>());
         table.row(vec![
@@ -60,7 +60,7 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
     Ok(vec![table])
 }
 
-/// Of one run; times as p50 and p99.
+/// The results of one run. Times are p50 and p99.
 struct Measured {
     commits_per_s: f64,
     commit_ms: [f64; 2],
@@ -69,15 +69,16 @@ struct Measured {
 }
 
 async fn measure(dir: &Path, proposers: usize, time: Duration) -> Result<Measured> {
-    let cluster = found(dir).await?;
+    let cluster = init_cluster(dir).await?;
     let timings = cluster.timings();
-    let (flushes_before, begun) = (timings.fsync.count(), Instant::now());
-    let tasks: Vec<_> = (0..proposers).map(|_| tokio::spawn(propose(cluster.clone(), begun, time))).collect();
+    let (flushes_before, started) = (timings.fsync.count(), Instant::now());
+    let tasks: Vec<_> =
+        (0..proposers).map(|_| tokio::spawn(propose(cluster.clone(), started, time))).collect();
     let mut took_ms = Vec::new();
     for task in tasks {
         took_ms.extend(task.await.context("a proposer")??);
     }
-    let elapsed = begun.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     let flushes = timings.fsync.count() - flushes_before;
     let took_ms = sorted(&took_ms);
     let commit = |q| quantile(&took_ms, q).unwrap_or(f64::NAN);
@@ -92,7 +93,7 @@ async fn measure(dir: &Path, proposers: usize, time: Duration) -> Result<Measure
     Ok(measured)
 }
 
-async fn found(dir: &Path) -> Result<Cluster> {
+async fn init_cluster(dir: &Path) -> Result<Cluster> {
     let options = Options {
         data_dir: dir.to_owned(),
         storage_key_file: None,
@@ -102,30 +103,30 @@ async fn found(dir: &Path) -> Result<Cluster> {
         links: Arc::new(NoLinks),
     };
     std::fs::create_dir_all(dir).context(dir.display())?;
-    let Opened::Vacant(vacant) = Cluster::open(options).await.context("open the log")? else {
-        return Err(Stop::from("a fresh folder has a member"));
+    let Opened::Uninitialized(uninitialized) = Cluster::open(options).await.context("open the log")? else {
+        return Err(Stop::from("a new directory already holds a member"));
     };
     let me = NewMember {
         name: "bench".into(),
         address: "127.0.0.1:7400".into(),
         software: env!("CARGO_PKG_VERSION").into(),
-        speaks: speaks(),
+        max_version: supported_version(),
     };
-    vacant.init("bench", me, Millis(1)).await.context("found the cluster")
+    uninitialized.init("bench", me, Millis(1)).await.context("initialize the cluster")
 }
 
-/// One proposer: proposes as soon as the proposal before is decided. Gives the milliseconds that each took.
-async fn propose(cluster: Cluster, begun: Instant, time: Duration) -> Result<Vec<f64>> {
+/// Proposes back to back for `time`. Returns the latency of each proposal in milliseconds.
+async fn propose(cluster: Cluster, started: Instant, time: Duration) -> Result<Vec<f64>> {
     let command = Command::Configure(Configure {
         expected_revision: u64::MAX,
-        toml: "#".repeat(OCTETS),
+        toml: "#".repeat(COMMAND_BYTES),
         files: Default::default(),
         comment: String::new(),
         at: Millis(1),
         by: "bench".into(),
     });
     let mut took_ms = Vec::new();
-    while begun.elapsed() < time {
+    while started.elapsed() < time {
         let proposed = Instant::now();
         match cluster.propose(command.clone()).await {
             Err(ProposeError::Refused(_)) => took_ms.push(proposed.elapsed().as_secs_f64() * 1e3),

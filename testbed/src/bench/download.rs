@@ -1,8 +1,8 @@
-//! The paper's third test: 500 MB over HTTP by an unmodified strongSwan, and five seconds into it the node that carries
-//! it fails. How much longer does it take?
+//! The paper's third test: an unmodified strongSwan downloads 500 MB over HTTP, and the owning node fails after five
+//! seconds. Measures how much longer the download takes.
 //!
-//! Undisturbed downloads run in turn with disturbed ones, so that both see the same machine. A machine on which the file
-//! takes less than ten seconds gets the fault in the middle.
+//! Downloads with and without a fault alternate, so that both see the same machine load. If a download takes less than
+//! ten seconds, the fault is injected halfway.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use super::table::{Cell, Table, quantile, sorted};
 use crate::ensure;
 use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::client::{ESP, IKE};
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::fault::Fault;
-use crate::net::world::host_stall::Watch;
+use crate::net::world::host_stall::StallMonitor;
 use crate::net::world::http::Job;
-use crate::net::world::{Bed, SERVER, http};
+use crate::net::world::{SERVER, TestEnv, http};
 use crate::support::outcome::{Context, Result};
 
 const ALICE: &str = "alice";
-const PAPER_INTO: Duration = Duration::from_secs(5);
-const STOPPED: Duration = Duration::from_secs(5);
+const PAPER_FAULT_DELAY: Duration = Duration::from_secs(5);
+const SUSPEND_TIME: Duration = Duration::from_secs(5);
 
-/// Which node it happens to.
+/// The node that the fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Owner,
@@ -31,17 +31,17 @@ enum Victim {
 }
 
 const KINDS: [(&str, Victim, Fault); 6] = [
-    ("outer cable of the owner pulled", Victim::Owner, Fault::OuterCable),
-    ("all cables of the owner pulled", Victim::Owner, Fault::CutOff),
+    ("owner's outer link down", Victim::Owner, Fault::OuterLinkDown),
+    ("all of the owner's links down", Victim::Owner, Fault::CutOff),
     ("owner killed", Victim::Owner, Fault::Killed),
     ("leader killed, owner or not", Victim::Leader, Fault::Killed),
-    ("owner's process stopped for 5 s", Victim::Owner, Fault::Stopped(STOPPED)),
+    ("owner's process stopped for 5 s", Victim::Owner, Fault::Stopped(SUSPEND_TIME)),
     ("owner drained", Victim::Owner, Fault::Drained),
 ];
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let (bytes, runs) = extent.choose((50_000_000, 1), (500_000_000, 20));
-    let mut cluster = Cluster::start(bed, Shape::default(), &gateway().toml())?;
+    let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
     let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
     client.load(&Connection::client(ALICE).suites(IKE, ESP))?;
     client.initiate(ALICE)?;
@@ -59,36 +59,36 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
             "not counted",
         ],
     )
-    .note("extra: against the undisturbed download of the same pair; the paper: 3 to 4 s (interface down)")
-    .note("not counted: the disk, which all nodes share here, stood still meanwhile, so that nothing was committed");
+    .note("extra: compared with the undisturbed download of the same pair; the paper: 3 to 4 s (interface down)")
+    .note("not counted: the disk that all nodes share stalled during the run, which blocked commits");
     for (name, victim, fault) in KINDS {
-        let (mut extra_s, mut plain_s, mut still_ms) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut extra_s, mut plain_s, mut outage_ms) = (Vec::new(), Vec::new(), Vec::new());
         let mut disturbances = 0;
         for number in 0..runs {
-            let watch = Watch::begin(&bed.path("."))?;
+            let watch = StallMonitor::start(&env.path("."))?;
             let job = Job { server: SERVER.into(), from: None, bytes, seed: number, in_flight: None };
             let plain = http::download(&cluster.client, job)?;
             let edge = match victim {
-                Victim::Owner => cluster.owner_of(&client.only(ALICE)?)?,
+                Victim::Owner => cluster.owner_of(&client.only_sa(ALICE)?)?,
                 Victim::Leader => cluster.leader()?,
             };
-            let into = PAPER_INTO.min(plain.elapsed / 2);
-            let disturbed = disturbed(&mut cluster, job, into, fault, edge)
+            let fault_delay = PAPER_FAULT_DELAY.min(plain.elapsed / 2);
+            let disturbed = download_with_fault(&mut cluster, job, fault_delay, fault, edge)
                 .context(format!("{name}, run {number}, {edge}"))?;
-            let standstill = watch.end();
-            if standstill.of_disk() {
-                bed.note(format_args!("{name}, run {number}: {standstill}"));
+            let stall = watch.finish();
+            if stall.is_disk_stall() {
+                env.note(format_args!("{name}, run {number}: {stall}"));
                 disturbances += 1;
                 continue;
             }
             plain_s.push(plain.elapsed.as_secs_f64());
             extra_s.push(disturbed.elapsed.as_secs_f64() - plain.elapsed.as_secs_f64());
-            still_ms.push(disturbed.longest_silence.as_secs_f64() * 1e3);
+            outage_ms.push(disturbed.longest_silence.as_secs_f64() * 1e3);
         }
         let extra = sorted(&extra_s);
-        // All kinds take most of an hour.
+        // Report progress, because all kinds together take most of an hour.
         let of = |q| quantile(&extra, q).unwrap_or(f64::NAN);
-        bed.note(format_args!(
+        env.note(format_args!(
             "{name}: extra s p50 {:.2}, p95 {:.2}, max {:.2} in {} pairs",
             of(0.5),
             of(0.95),
@@ -101,7 +101,7 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
             quantile(&extra, 0.95).into(),
             quantile(&extra, 1.0).into(),
             Cell::spread(&plain_s),
-            quantile(&sorted(&still_ms), 0.5).into(),
+            quantile(&sorted(&outage_ms), 0.5).into(),
             Cell::Text(extra.len().to_string()),
             Cell::Text(disturbances.to_string()),
         ]);
@@ -109,24 +109,24 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
     Ok(vec![table])
 }
 
-fn disturbed(
+fn download_with_fault(
     cluster: &mut Cluster,
     job: Job,
-    into: Duration,
+    fault_delay: Duration,
     fault: Fault,
     edge: Edge,
 ) -> Result<http::Transfer> {
     let download = http::download_in_background(&cluster.client, job)?;
-    std::thread::sleep(into);
+    std::thread::sleep(fault_delay);
     ensure!(!download.is_finished(), "the download ended before the fault");
-    fault.strike(cluster, edge)?;
+    fault.inject(cluster, edge)?;
     if let Fault::Stopped(time) = fault {
         std::thread::sleep(time);
-        fault.mend(cluster, edge)?;
+        fault.repair(cluster, edge)?;
     }
     let transfer = http::finish(download)?;
     if !matches!(fault, Fault::Stopped(_)) {
-        fault.mend(cluster, edge)?;
+        fault.repair(cluster, edge)?;
     }
     cluster.wait_ready()?;
     cluster.wait_balanced()?;

@@ -1,16 +1,16 @@
-//! What high availability costs: three nodes against one, everything else equal, measured in turn.
+//! The cost of high availability: three nodes against one, otherwise identical and measured alternately.
 //!
-//! Throughput and processor time of all nodes together, tunnels a second, the time of a commit, and what ESP traffic
-//! writes to the log (blocks of numbers, nothing else).
+//! Measures throughput, the CPU time of all nodes together, tunnels per second, commit latency, and what ESP traffic
+//! writes to the log (only sequence number blocks).
 
 use super::Extent;
 use super::iperf::Iperf;
-use super::measure::{Figures, measure_all};
+use super::measure::{CpuUsage, measure_all};
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
-use crate::net::client::{Crowd, ESP, Tunnel};
-use crate::net::world::cluster::{Cluster, Shape};
-use crate::net::world::{Bed, SERVER};
+use crate::net::client::{ClientPool, ESP, Tunnel};
+use crate::net::world::cluster::{Cluster, ClusterSpec};
+use crate::net::world::{SERVER, TestEnv};
 use crate::support::exec;
 use crate::support::outcome::{Context, Result};
 
@@ -20,54 +20,55 @@ struct Site {
     cluster: Cluster,
 }
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let mut sites = Vec::new();
     for (name, nodes) in [("one node", 1), ("three nodes", 3)] {
-        let cluster = Cluster::start(bed, Shape { nodes, ..Shape::default() }, &gateway().toml())?;
+        let cluster =
+            Cluster::start(env, ClusterSpec { nodes, ..ClusterSpec::default() }, &gateway().toml())?;
         sites.push(Site { name, cluster });
     }
-    Ok(vec![traffic(bed, &sites, extent)?, setups(&sites, extent)?, log_growth(bed, &sites, extent)?])
+    Ok(vec![traffic(env, &sites, extent)?, setups(&sites, extent)?, log_growth(env, &sites, extent)?])
 }
 
 impl Site {
     fn pids(&self) -> Result<Vec<u32>> {
         self.cluster
             .edges()
-            .map(|edge| self.cluster.node(edge).pid().context("a node does not run"))
+            .map(|edge| self.cluster.node(edge).pid().context("a node is not running"))
             .collect()
     }
 }
 
-/// One TCP stream down and up. The tunnel's owner need not hold the address: then its packets are relayed, as most are
-/// in a cluster, and that is part of the price.
-fn traffic(bed: &Bed, sites: &[Site], extent: Extent) -> Result<Table> {
+/// Measures one TCP stream in each direction. If the tunnel's owner does not hold the service address, its packets are
+/// relayed, as most are in a cluster; that is part of the cost.
+fn traffic(env: &TestEnv, sites: &[Site], extent: Extent) -> Result<Table> {
     exec::require("iperf3")?;
     let (rounds, seconds) = extent.choose((1, 2), (7, 4));
     let tunnels: Vec<Tunnel> =
         sites.iter().map(|site| Tunnel::open(&site.cluster.client)).collect::<Result<_>>()?;
     let mut table = Table::new(
-        format!("{ESP}, our own client, one TCP stream, {rounds} rounds of {seconds} s in turn"),
+        format!("{ESP}, built-in client, one TCP stream, {rounds} alternating rounds of {seconds} s"),
         &["gateway", "direction", "Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB"],
     )
-    .note("gateway CPU: of all nodes together");
+    .note("gateway CPU: sum over all nodes");
     for download in [false, true] {
-        let mut found: Vec<Vec<(f64, Figures)>> = vec![Vec::new(); sites.len()];
+        let mut samples: Vec<Vec<(f64, CpuUsage)>> = vec![Vec::new(); sites.len()];
         for _ in 0..rounds {
-            for (site, found) in sites.iter().zip(&mut found) {
+            for (site, samples) in sites.iter().zip(&mut samples) {
                 let iperf = Iperf { seconds, download, ..Iperf::default() };
                 let mut gbit_per_s = f64::NAN;
-                let figures = measure_all(&site.pids()?, || {
+                let usage = measure_all(&site.pids()?, || {
                     let Cluster { client, server, .. } = &site.cluster;
-                    let seen = iperf.run(client, server, SERVER.into(), &bed.path(""))?;
+                    let seen = iperf.run(client, server, SERVER.into(), &env.path(""))?;
                     gbit_per_s = seen.gbit_per_s();
                     Ok(seen.bytes)
                 })?;
-                found.push((gbit_per_s, figures));
+                samples.push((gbit_per_s, usage));
             }
         }
-        for (site, found) in sites.iter().zip(&found) {
-            let column = |value: fn(&(f64, Figures)) -> f64| {
-                Cell::spread(&found.iter().map(value).collect::<Vec<_>>())
+        for (site, samples) in sites.iter().zip(&samples) {
+            let column = |value: fn(&(f64, CpuUsage)) -> f64| {
+                Cell::spread(&samples.iter().map(value).collect::<Vec<_>>())
             };
             table.row(vec![
                 site.name.into(),
@@ -82,11 +83,11 @@ fn traffic(bed: &Bed, sites: &[Site], extent: Extent) -> Result<Table> {
     Ok(table)
 }
 
-/// Set-ups, and the nodes' own account of how long commits took meanwhile.
+/// Measures tunnel set-ups, and the commit latency that the nodes report for them.
 fn setups(sites: &[Site], extent: Extent) -> Result<Table> {
-    let (rounds, count, at_once) = extent.choose((1, 100, 16), (5, 500, 64));
+    let (rounds, count, concurrency) = extent.choose((1, 100, 16), (5, 500, 64));
     let mut table = Table::new(
-        format!("{count} tunnels by our own clients, {at_once} at once, {rounds} rounds in turn"),
+        format!("{count} tunnels by built-in clients, {concurrency} at once, {rounds} alternating rounds"),
         &[
             "gateway",
             "set-ups/s",
@@ -97,30 +98,30 @@ fn setups(sites: &[Site], extent: Extent) -> Result<Table> {
             "commit p99 ms",
         ],
     )
-    .note("commit: from proposing to applied, over all commands of the run; bounds of buckets");
-    let mut found: Vec<[Vec<f64>; 4]> = vec![Default::default(); sites.len()];
+    .note("commit: from proposal to apply, over all commands of the run; bucket upper bounds");
+    let mut samples: Vec<[Vec<f64>; 4]> = vec![Default::default(); sites.len()];
     for _ in 0..rounds {
-        for (site, found) in sites.iter().zip(&mut found) {
+        for (site, samples) in sites.iter().zip(&mut samples) {
             let pids = site.pids()?;
-            let (connected, figures) = site.cluster.client.within(move || -> Result<_> {
-                let mut crowd = Crowd::open()?;
+            let (connected, usage) = site.cluster.client.within(move || -> Result<_> {
+                let mut pool = ClientPool::open()?;
                 let mut connected = None;
-                let figures = measure_all(&pids, || {
-                    connected = Some(crowd.connect(count, at_once)?);
+                let usage = measure_all(&pids, || {
+                    connected = Some(pool.connect(count, concurrency)?);
                     Ok(0)
                 })?;
-                crowd.disconnect()?;
-                Ok((connected.context("nothing was measured")?, figures))
+                pool.disconnect()?;
+                Ok((connected.context("nothing was measured")?, usage))
             })??;
             let took_ms = sorted(&connected.took_ms);
-            found[0].push(count as f64 / connected.elapsed.as_secs_f64());
-            found[1].extend(quantile(&took_ms, 0.5));
-            found[2].extend(quantile(&took_ms, 0.99));
-            found[3].push(figures.threads_cpu_s * 1e3 / count as f64);
+            samples[0].push(count as f64 / connected.elapsed.as_secs_f64());
+            samples[1].extend(quantile(&took_ms, 0.5));
+            samples[2].extend(quantile(&took_ms, 0.99));
+            samples[3].push(usage.threads_cpu_s * 1e3 / count as f64);
         }
     }
-    for (site, found) in sites.iter().zip(&found) {
-        let [rate, p50, p99, cpu] = found.each_ref().map(|values| Cell::spread(values));
+    for (site, samples) in sites.iter().zip(&samples) {
+        let [rate, p50, p99, cpu] = samples.each_ref().map(|values| Cell::spread(values));
         let commits = Histogram::read(&site.cluster, "pontoon_raft_commit_seconds")?;
         let quantile_ms = |q| Cell::from(commits.quantile(q).map(|seconds| seconds * 1e3));
         table.row(vec![site.name.into(), rate, p50, p99, cpu, quantile_ms(0.5), quantile_ms(0.99)]);
@@ -128,8 +129,8 @@ fn setups(sites: &[Site], extent: Extent) -> Result<Table> {
     Ok(table)
 }
 
-/// What a stream of ESP writes to the log.
-fn log_growth(bed: &Bed, sites: &[Site], extent: Extent) -> Result<Table> {
+/// Measures how much an ESP stream writes to the log.
+fn log_growth(env: &TestEnv, sites: &[Site], extent: Extent) -> Result<Table> {
     let seconds = extent.choose(3, 20);
     let mut table = Table::new(
         format!("the log under {seconds} s of one TCP download"),
@@ -141,13 +142,13 @@ fn log_growth(bed: &Bed, sites: &[Site], extent: Extent) -> Result<Table> {
             "octets per million packets",
         ],
     )
-    .note("octets: growth of the leader's data folder on disk, compaction and all");
+    .note("octets: growth of the leader's data directory on disk, including compaction");
     for site in sites {
         let _tunnel = Tunnel::open(&site.cluster.client)?;
-        let before = Wrote::look(&site.cluster)?;
+        let before = LogSample::take(&site.cluster)?;
         let iperf = Iperf { seconds, download: true, ..Iperf::default() };
-        iperf.run(&site.cluster.client, &site.cluster.server, SERVER.into(), &bed.path(""))?;
-        let after = Wrote::look(&site.cluster)?;
+        iperf.run(&site.cluster.client, &site.cluster.server, SERVER.into(), &env.path(""))?;
+        let after = LogSample::take(&site.cluster)?;
         let packets = after.packets - before.packets;
         let per_million = |grown: f64| Cell::Number(grown * 1e6 / packets);
         table.row(vec![
@@ -155,20 +156,20 @@ fn log_growth(bed: &Bed, sites: &[Site], extent: Extent) -> Result<Table> {
             Cell::Number(packets),
             Cell::Number(after.entries - before.entries),
             per_million(after.entries - before.entries),
-            per_million(after.octets - before.octets),
+            per_million(after.bytes - before.bytes),
         ]);
     }
     Ok(table)
 }
 
-struct Wrote {
+struct LogSample {
     packets: f64,
     entries: f64,
-    octets: f64,
+    bytes: f64,
 }
 
-impl Wrote {
-    fn look(cluster: &Cluster) -> Result<Wrote> {
+impl LogSample {
+    fn take(cluster: &Cluster) -> Result<LogSample> {
         let mut packets = 0.0;
         for edge in cluster.edges() {
             packets += cluster.node(edge).metric("pontoon_esp_packets_total", "").unwrap_or(0.0);
@@ -176,13 +177,13 @@ impl Wrote {
         let leader = cluster.leader()?;
         let mut command = std::process::Command::new("du");
         let text = exec::run(command.arg("-sb").arg(cluster.node(leader).data_dir()))?;
-        let octets =
-            text.split_whitespace().next().and_then(|octets| octets.parse().ok()).context(text.clone())?;
-        Ok(Wrote { packets, entries: cluster.digest(leader)?.1 as f64, octets })
+        let bytes =
+            text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).context(text.clone())?;
+        Ok(LogSample { packets, entries: cluster.digest(leader)?.1 as f64, bytes })
     }
 }
 
-/// A histogram at `/metrics`, of all nodes together: upper bounds and how many were not above them.
+/// A histogram from `/metrics`, summed over all nodes: upper bounds with their cumulative counts.
 struct Histogram(Vec<(f64, f64)>);
 
 impl Histogram {

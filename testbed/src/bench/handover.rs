@@ -1,9 +1,8 @@
-//! How long a tunnel stands still when its owner fails, and what the nodes say of the parts of that time.
+//! The outage of a tunnel when its owner fails, and the phases of that outage as the nodes report them.
 //!
-//! A datagram goes through the tunnel to an echo on the server every millisecond; the gap is the longest time between
-//! two answers around the fault. Beside it stand the parts from the handover event of the new owner: silence noticed,
-//! assignment committed, first packet possible. The paper had 1.63 to 1.66 s, from the last packet of the old owner to
-//! the first of the new one.
+//! A probe goes through the tunnel to an echo server every millisecond; the gap is the longest time between two replies
+//! around the fault. The phases come from the new owner's handover event: failure detected, assignment committed, ready
+//! for the first packet. The paper measured 1.63 to 1.66 s from the old owner's last packet to the new owner's first.
 
 use std::time::{Duration, Instant};
 
@@ -13,22 +12,22 @@ use super::Extent;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::net::client::Tunnel;
-use crate::net::world::Bed;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::TestEnv;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::fault::Fault;
-use crate::net::world::probe::Pulse;
+use crate::net::world::probe::EchoProbe;
 use crate::support::outcome::{Context, Result};
 
-const EVERY: Duration = Duration::from_millis(1);
-/// Answers in a row after which the traffic counts as flowing again.
-const FLOWING: usize = 200;
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Longer than all timings of ours, as the test of the paper is.
-const STOPPED: Duration = Duration::from_secs(5);
-/// The chance that all of these give another kind of node the tunnel is one in a million.
+const PROBE_INTERVAL: Duration = Duration::from_millis(1);
+/// Consecutive replies after which traffic counts as restored.
+const ALIVE_REPLIES: usize = 200;
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than every cluster timeout, as in the paper's test.
+const SUSPEND_TIME: Duration = Duration::from_secs(5);
+/// The chance that none of this many tunnels lands on the wanted kind of node is one in a million.
 const ATTEMPTS: u32 = 36;
 
-/// Whose tunnel it is.
+/// The Raft role of the tunnel's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
     Follower,
@@ -36,29 +35,40 @@ enum Owner {
 }
 
 const KINDS: [(&str, Owner, Fault); 6] = [
-    ("a follower that owns it, killed", Owner::Follower, Fault::Killed),
-    ("the leader that owns it, killed", Owner::Leader, Fault::Killed),
-    ("all cables of its owner pulled", Owner::Follower, Fault::CutOff),
-    ("the outer cable of its owner pulled", Owner::Follower, Fault::OuterCable),
-    ("its owner's process stopped for 5 s", Owner::Follower, Fault::Stopped(STOPPED)),
-    ("its owner drained", Owner::Follower, Fault::Drained),
+    ("owner (follower) killed", Owner::Follower, Fault::Killed),
+    ("owner (leader) killed", Owner::Leader, Fault::Killed),
+    ("all of the owner's links down", Owner::Follower, Fault::CutOff),
+    ("owner's outer link down", Owner::Follower, Fault::OuterLinkDown),
+    ("owner's process stopped for 5 s", Owner::Follower, Fault::Stopped(SUSPEND_TIME)),
+    ("owner drained", Owner::Follower, Fault::Drained),
 ];
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let runs = extent.choose(2, 20);
-    let mut cluster = Cluster::start(bed, Shape::default(), &gateway().toml())?;
+    let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
     let mut table = Table::new(
-        format!("three nodes, one datagram a millisecond, {runs} runs each"),
-        &["what happens", "p50 ms", "p95 ms", "max ms", "runs", "detect p50", "commit p50", "resume p50", "lost p50"],
+        format!("three nodes, one datagram per millisecond, {runs} runs each"),
+        &[
+            "what happens",
+            "p50 ms",
+            "p95 ms",
+            "max ms",
+            "runs",
+            "detect p50",
+            "commit p50",
+            "resume p50",
+            "lost p50",
+        ],
     )
-    .note("ms: the longest time without an answer at the client; the paper: 1,630 to 1,660 ms (interface down)")
-    .note("parts: as the new owner tells them; the rest is the way of the packets and the steering of the address");
+    .note("ms: the longest outage at the client; the paper: 1,630 to 1,660 ms (interface down)")
+    .note("phases: as reported by the new owner; the rest is packet transit and steering of the address");
     for (name, owner, fault) in KINDS {
-        let mut found = Vec::new();
+        let mut samples = Vec::new();
         for number in 0..runs {
-            found.push(one(&mut cluster, owner, fault).context(format!("{name}, run {number}"))?);
+            samples
+                .push(measure_handover(&mut cluster, owner, fault).context(format!("{name}, run {number}"))?);
         }
-        let column = |value: fn(&Found) -> f64| sorted(&found.iter().map(value).collect::<Vec<_>>());
+        let column = |value: fn(&Sample) -> f64| sorted(&samples.iter().map(value).collect::<Vec<_>>());
         let (gaps, median) = (column(|of| of.gap_ms), |values: Vec<f64>| Cell::from(quantile(&values, 0.5)));
         table.row(vec![
             name.into(),
@@ -66,42 +76,44 @@ pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
             quantile(&gaps, 0.95).into(),
             quantile(&gaps, 1.0).into(),
             Cell::Text(gaps.len().to_string()),
-            median(column(|of| of.parts[0])),
-            median(column(|of| of.parts[1])),
-            median(column(|of| of.parts[2])),
+            median(column(|of| of.phases[0])),
+            median(column(|of| of.phases[1])),
+            median(column(|of| of.phases[2])),
             median(column(|of| of.lost)),
         ]);
     }
     Ok(vec![table])
 }
 
-struct Found {
+struct Sample {
     gap_ms: f64,
-    /// Detect, commit, resume; not numbers where no event tells them.
-    parts: [f64; 3],
+    /// Detect, commit and resume times in ms; NaN if no event reports them.
+    phases: [f64; 3],
     lost: f64,
 }
 
-fn one(cluster: &mut Cluster, wanted: Owner, fault: Fault) -> Result<Found> {
+fn measure_handover(cluster: &mut Cluster, wanted: Owner, fault: Fault) -> Result<Sample> {
     let (tunnel, owner) = tunnel_of(cluster, wanted)?;
-    let pulse = Pulse::start(&cluster.client, tunnel.inner, EVERY)?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    let struck = Instant::now();
-    fault.strike(cluster, owner)?;
+    let probe = EchoProbe::start(&cluster.client, tunnel.inner, PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    let injected_at = Instant::now();
+    fault.inject(cluster, owner)?;
     if let Fault::Stopped(time) = fault {
         std::thread::sleep(time);
     }
-    pulse.wait_for(struck + Duration::from_millis(5), FLOWING, PATIENCE).context("after the fault")?;
-    let gap = pulse.longest_silence(struck);
-    let parts = parts(cluster, owner)?;
-    let lost = pulse.count().lost as f64;
-    fault.mend(cluster, owner)?;
+    probe
+        .wait_for(injected_at + Duration::from_millis(5), ALIVE_REPLIES, TIMEOUT)
+        .context("after the fault")?;
+    let gap = probe.longest_silence(injected_at);
+    let phases = handover_phases(cluster, owner)?;
+    let lost = probe.count().lost as f64;
+    fault.repair(cluster, owner)?;
     cluster.wait_ready()?;
     cluster.wait_balanced()?;
-    Ok(Found { gap_ms: gap.as_secs_f64() * 1e3, parts, lost })
+    Ok(Sample { gap_ms: gap.as_secs_f64() * 1e3, phases, lost })
 }
 
-/// A tunnel that such a node owns.
+/// Opens tunnels until one is owned by a node with the wanted role.
 fn tunnel_of(cluster: &Cluster, wanted: Owner) -> Result<(Tunnel, Edge)> {
     for _ in 0..ATTEMPTS {
         let tunnel = Tunnel::open(&cluster.client)?;
@@ -116,11 +128,11 @@ fn tunnel_of(cluster: &Cluster, wanted: Owner) -> Result<(Tunnel, Edge)> {
             return Ok((tunnel, owner));
         }
     }
-    Err(format!("in {ATTEMPTS} attempts no {wanted:?} got the tunnel").into())
+    Err(format!("no {wanted:?} owned the tunnel in {ATTEMPTS} attempts").into())
 }
 
-/// What the new owner says of the newest handover from `victim`.
-fn parts(cluster: &Cluster, victim: Edge) -> Result<[f64; 3]> {
+/// Returns the phases that the new owner reports for the latest handover from `victim`.
+fn handover_phases(cluster: &Cluster, victim: Edge) -> Result<[f64; 3]> {
     let from = victim.to_string();
     let newest = cluster
         .events()?

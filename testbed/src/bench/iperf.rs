@@ -1,4 +1,4 @@
-//! Traffic by iperf3, from one namespace to another, with what its receiver counted.
+//! Runs iperf3 from one namespace to another and reads the receiver's counters.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -14,19 +14,19 @@ use crate::support::outcome::{Context, Result, Stop};
 
 const PORT: &str = "5201";
 
-/// How long the server may take to be there.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time allowed for the server to start listening.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One test: TCP with one stream from client to server, for five seconds, as quick as it goes; change what differs.
+/// The parameters of one test. The default is one unthrottled TCP stream from client to server for five seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Iperf {
     pub seconds: u32,
     pub streams: u32,
     /// From server to client.
     pub download: bool,
-    /// UDP with datagrams of so many octets, instead of TCP.
+    /// Use UDP with datagrams of this many bytes, instead of TCP.
     pub datagram: Option<u32>,
-    /// The offered load of all streams together, in bit/s; for UDP without one, iperf3 takes 1 Mbit/s.
+    /// The total offered load of all streams, in bit/s. Without it, iperf3 sends UDP at 1 Mbit/s.
     pub rate: Option<u64>,
 }
 
@@ -36,10 +36,10 @@ impl Default for Iperf {
     }
 }
 
-/// What came of it.
+/// The result of one test.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Traffic {
-    /// Payload octets that arrived.
+    /// Payload bytes received.
     pub bytes: u64,
     pub seconds: f64,
     /// TCP only.
@@ -50,13 +50,13 @@ pub struct Traffic {
 }
 
 impl Iperf {
-    /// Runs the test; `dir` takes the server's log.
+    /// Runs the test. The server's log is written to `dir`.
     pub fn run(&self, client: &Netns, server: &Netns, to: IpAddr, dir: &Path) -> Result<Traffic> {
         exec::require("iperf3")?;
-        // Serves one test and ends.
+        // The server exits after one test.
         let log = dir.join("iperf3.log");
         let _server = Daemon::start(server.command("iperf3").args(["-s", "-1", "-p", PORT]), &log)?;
-        eventually(PATIENCE, || {
+        eventually(STARTUP_TIMEOUT, || {
             let output = client.command("iperf3").args(self.arguments(to)).output().context("iperf3")?;
             Traffic::parse(&String::from_utf8_lossy(&output.stdout))
         })
@@ -71,7 +71,7 @@ impl Iperf {
             line.push_str(&format!(" -u -l {len}"));
         }
         if let Some(rate) = self.rate {
-            // iperf3 takes it for each stream.
+            // iperf3 applies the rate to each stream.
             line.push_str(&format!(" -b {}", rate / u64::from(self.streams.max(1))));
         }
         line.split(' ').map(str::to_owned).collect()
@@ -79,26 +79,26 @@ impl Iperf {
 }
 
 impl Traffic {
-    /// Reads what `iperf3 -J` has printed.
+    /// Parses the output of `iperf3 -J`.
     pub fn parse(json: &str) -> Result<Traffic> {
-        let told: Value = serde_json::from_str(json).context("what iperf3 printed")?;
-        if let Some(error) = told["error"].as_str() {
+        let report: Value = serde_json::from_str(json).context("iperf3 output")?;
+        if let Some(error) = report["error"].as_str() {
             return Err(Stop::Failed(format!("iperf3: {error}")));
         }
-        let (end, number) = (&told["end"], |value: &Value| value.as_u64().unwrap_or(0));
+        let (end, number) = (&report["end"], |value: &Value| value.as_u64().unwrap_or(0));
         let received = &end["sum_received"];
-        // For UDP, what was lost is in the sum; its octets include what never arrived.
+        // For UDP, `sum` has the loss, but its byte count includes datagrams that never arrived.
         let (packets, lost_packets) = (number(&end["sum"]["packets"]), number(&end["sum"]["lost_packets"]));
         Ok(Traffic {
-            bytes: received["bytes"].as_u64().context("iperf3 told no bytes")?,
-            seconds: received["seconds"].as_f64().context("iperf3 told no seconds")?,
+            bytes: received["bytes"].as_u64().context("iperf3 reported no bytes")?,
+            seconds: received["seconds"].as_f64().context("iperf3 reported no seconds")?,
             retransmits: number(&end["sum_sent"]["retransmits"]),
             packets,
             lost_packets,
         })
     }
 
-    /// Share of the datagrams that did not arrive, 0 to 1.
+    /// Returns the share of datagrams that were lost, 0 to 1.
     pub fn loss(&self) -> f64 {
         if self.packets == 0 { 0.0 } else { self.lost_packets as f64 / self.packets as f64 }
     }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_json_of_iperf3_is_read() {
+    fn parse_reads_tcp_and_udp_results() {
         let tcp = r#"{"end": {"sum_sent": {"seconds": 1.0, "bytes": 706347008, "retransmits": 6},
             "sum_received": {"seconds": 1.25, "bytes": 700000000}}}"#;
         let traffic = Traffic { bytes: 700_000_000, seconds: 1.25, retransmits: 6, ..Traffic::default() };
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_wrong_is_told() {
+    fn parse_reports_errors() {
         let error = Traffic::parse(r#"{"end": {}, "error": "unable to connect to server"}"#).unwrap_err();
         assert_eq!(error.to_string(), "iperf3: unable to connect to server");
         assert!(Traffic::parse("").is_err());
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_shared_by_the_streams() {
+    fn rate_is_divided_among_streams() {
         let test = Iperf {
             streams: 4,
             download: true,

@@ -1,8 +1,8 @@
-//! Processor time, read from /proc before and after.
+//! CPU time, read from /proc before and after a workload.
 //!
-//! Three numbers, since each lies in its own way: the process (user and system time, with threads that have ended), its
-//! threads (to the nanosecond, without those that ended), and the machine (all that was busy; softirq work for the
-//! gateway may be billed to whoever was interrupted). A result deserves trust if all go the same way.
+//! There are three measures, because each has its own bias: the process (user and system time, including exited
+//! threads), its threads (nanosecond resolution, excluding exited threads), and the machine (all busy time, because the
+//! gateway's softirq work may be charged to the interrupted process). Trust a result if all three agree.
 
 use std::fs;
 use std::time::Instant;
@@ -11,32 +11,32 @@ use serde::Serialize;
 
 use crate::support::outcome::{Context, Result};
 
-/// The kernel's unit in /proc on all machines (USER_HZ).
+/// The unit of times in /proc (USER_HZ), the same on all machines.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What something cost.
+/// The CPU cost of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Figures {
+pub struct CpuUsage {
     pub wall_s: f64,
-    /// What was carried, as its receiver counts: payload octets.
+    /// Payload bytes transferred, as counted by the receiver.
     pub bytes: u64,
     /// User and system time of the process.
     pub process_cpu_s: f64,
-    /// The same from its threads' own accounts; 0 where the kernel keeps none.
+    /// CPU time from the threads' scheduler statistics; 0 if the kernel keeps none.
     pub threads_cpu_s: f64,
-    /// What all processors of the machine were busy with, the process included.
+    /// Busy time of all CPUs of the machine, including the process.
     pub machine_cpu_s: f64,
-    /// Share of the machine's time that the hypervisor took away, 0 to 1.
+    /// Share of the machine's time stolen by the hypervisor, 0 to 1.
     pub steal_share: f64,
 }
 
-impl Figures {
-    /// Processor seconds of the process per gigabyte (10^9 octets).
+impl CpuUsage {
+    /// Returns the CPU seconds of the process per gigabyte (10^9 bytes).
     pub fn cpu_s_per_gb(&self) -> f64 {
         self.process_cpu_s / self.gigabytes()
     }
 
-    /// Processor seconds of the whole machine per gigabyte: client, gateway, server and kernel.
+    /// Returns the CPU seconds of the whole machine per gigabyte: client, gateway, server and kernel.
     pub fn machine_cpu_s_per_gb(&self) -> f64 {
         self.machine_cpu_s / self.gigabytes()
     }
@@ -50,13 +50,13 @@ impl Figures {
     }
 }
 
-/// Runs something that makes the process `pid` work, and gives what that cost. `run` returns the octets carried.
-pub fn measure(pid: u32, run: impl FnOnce() -> Result<u64>) -> Result<Figures> {
+/// Measures the CPU time that process `pid` uses during `run`, which returns the bytes transferred.
+pub fn measure(pid: u32, run: impl FnOnce() -> Result<u64>) -> Result<CpuUsage> {
     measure_all(&[pid], run)
 }
 
-/// As `measure`, for processes that do something together.
-pub fn measure_all(pids: &[u32], run: impl FnOnce() -> Result<u64>) -> Result<Figures> {
+/// Like `measure`, summed over several processes.
+pub fn measure_all(pids: &[u32], run: impl FnOnce() -> Result<u64>) -> Result<CpuUsage> {
     let before = Reading::take(pids)?;
     let bytes = run()?;
     let after = Reading::take(pids)?;
@@ -71,7 +71,7 @@ struct Reading {
     machine: Machine,
 }
 
-/// The first line of /proc/stat, in ticks of all processors together.
+/// The first line of /proc/stat, in ticks summed over all CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Machine {
     busy: u64,
@@ -91,12 +91,12 @@ impl Reading {
         Ok(Reading { at: Instant::now(), process_ticks: ticks, threads_ns: ns, machine })
     }
 
-    fn since(&self, before: &Reading, bytes: u64) -> Figures {
+    fn since(&self, before: &Reading, bytes: u64) -> CpuUsage {
         let ticks = |now: u64, then: u64| now.saturating_sub(then) as f64 / TICKS_PER_SECOND;
         let busy = ticks(self.machine.busy, before.machine.busy);
         let idle = ticks(self.machine.idle, before.machine.idle);
         let steal = ticks(self.machine.steal, before.machine.steal);
-        Figures {
+        CpuUsage {
             wall_s: (self.at - before.at).as_secs_f64(),
             bytes,
             process_cpu_s: ticks(self.process_ticks, before.process_ticks),
@@ -111,13 +111,13 @@ impl Machine {
     fn parse(stat: &str) -> Option<Machine> {
         let line = stat.lines().next()?.strip_prefix("cpu ")?;
         let times: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        // user nice system idle iowait irq softirq steal; what guests used is in user and nice already.
+        // user nice system idle iowait irq softirq steal; guest time is already included in user and nice.
         let [user, nice, system, idle, iowait, irq, softirq, steal] = *times.first_chunk()?;
         Some(Machine { busy: user + nice + system + irq + softirq, idle: idle + iowait, steal })
     }
 }
 
-/// User and system time of a process with all its threads, past ones too. The name before it may hold anything.
+/// Returns the user and system time of a process, including exited threads. The command name may contain any character.
 fn process_ticks(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut fields = fields.split(' ').skip(11);
@@ -125,7 +125,7 @@ fn process_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-/// The sum over the living threads of the time on a processor.
+/// Returns the total CPU time of the live threads.
 fn threads_ns(pid: u32) -> u64 {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return 0 };
     let times = threads.flatten().filter_map(|thread| {
@@ -146,18 +146,18 @@ mod tests {
 
     use super::*;
 
-    struct Ended(Child);
+    struct KillOnDrop(Child);
 
-    impl Drop for Ended {
+    impl Drop for KillOnDrop {
         fn drop(&mut self) {
             let _ = self.0.kill();
             let _ = self.0.wait();
         }
     }
 
-    /// Measures a script until it has had a fifth of a second of processor time, or for `limit`.
-    fn figures_of(script: &str, limit: Duration) -> Figures {
-        let child = Ended(Command::new("sh").args(["-c", script]).spawn().unwrap());
+    /// Measures a script until it has used 200 ms of CPU time, or for `limit`.
+    fn usage_of(script: &str, limit: Duration) -> CpuUsage {
+        let child = KillOnDrop(Command::new("sh").args(["-c", script]).spawn().unwrap());
         let run = || {
             let started = Instant::now();
             while threads_ns(child.0.id()) < 200_000_000 && started.elapsed() < limit {
@@ -169,18 +169,18 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_process_costs_and_an_idle_one_does_not() {
-        let busy = figures_of("while :; do :; done", Duration::from_secs(120));
+    fn measure_distinguishes_busy_from_idle_process() {
+        let busy = usage_of("while :; do :; done", Duration::from_secs(120));
         assert!(busy.process_cpu_s > 0.1 && busy.process_cpu_s < busy.wall_s + 0.05, "{busy:?}");
         assert!((busy.threads_cpu_s - busy.process_cpu_s).abs() < 0.05, "{busy:?}");
         assert!(busy.machine_cpu_s > busy.process_cpu_s / 2.0, "{busy:?}");
         assert_eq!(busy.cpu_s_per_gb(), busy.process_cpu_s / 2.0);
-        let idle = figures_of("exec sleep 5", Duration::from_millis(300));
+        let idle = usage_of("exec sleep 5", Duration::from_millis(300));
         assert!(idle.process_cpu_s < 0.05, "{idle:?}");
     }
 
     #[test]
-    fn a_process_that_is_gone_is_an_error() {
+    fn measure_fails_for_exited_process() {
         let mut child = Command::new("true").spawn().unwrap();
         let pid = child.id();
         child.wait().unwrap();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_where_the_kernel_puts_them() {
+    fn proc_stat_fields_are_parsed() {
         let stat = "42 (a ) b) S 1 42 42 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 1 0 9\n";
         assert_eq!(process_ticks(stat), Some(200));
         assert_eq!(process_ticks("42 (a) S 1 42"), None);

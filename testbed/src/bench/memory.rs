@@ -3,33 +3,35 @@
 use super::Extent;
 use super::setup::gateway;
 use super::table::{Cell, Table};
-use crate::net::client::Crowd;
+use crate::net::client::ClientPool;
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, World};
+use crate::net::world::{TestEnv, World};
 use crate::support::exec::resident_kib;
 use crate::support::outcome::{Context, Result};
 
-/// Clients that connect at a time.
-const AT_ONCE: usize = 32;
+/// Number of clients that connect concurrently.
+const CONCURRENCY: usize = 32;
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     let tunnels: &'static [usize] = extent.choose(&[1, 200], &[1, 200, 2_000]);
-    let world = World::new(bed)?;
+    let world = World::new(env)?;
     let node = Pontoon::start(&world, &gateway().toml())?;
-    let pid = node.pid().context("the node does not run")?;
+    let pid = node.pid().context("the node is not running")?;
     let none = resident_kib(pid)?;
     let measured = world.client.within(move || -> Result<Vec<u64>> {
-        let mut crowd = Crowd::open()?;
+        let mut pool = ClientPool::open()?;
         let (mut up, mut resident) = (0, Vec::new());
         for &count in tunnels {
-            crowd.connect(count - up, AT_ONCE)?;
+            pool.connect(count - up, CONCURRENCY)?;
             up = count;
             resident.push(resident_kib(pid)?);
         }
         Ok(resident)
     })??;
-    let mut table = Table::new("resident memory of the node", &["tunnels", "MiB", "KiB for each more"])
-        .note("for each more: from the row above; the log keeps its last entries in memory too, so it falls with time");
+    let mut table = Table::new("resident memory of the node", &["tunnels", "MiB", "KiB for each more"]).note(
+        "for each more: per tunnel added since the row above; includes recent log entries, so it \
+             falls over time",
+    );
     table.row(vec!["0".into(), Cell::Number(none as f64 / 1_024.0), Cell::Nothing]);
     let mut before = (0, none);
     for (&count, &kib) in tunnels.iter().zip(&measured) {

@@ -1,26 +1,25 @@
-//! Figures of the gateway, printed and never asserted: `cargo figures`, or `cargo figures setup gap --quick`.
+//! Gateway benchmarks, printed and never asserted: `cargo figures`, or `cargo figures setup gap --quick`.
 //!
 //! ```text
-//!   setup       IKE_SA_INIT to the reply of IKE_AUTH, set-ups a second, processor time of each
-//!   proofs      connects by key, by certificate and by password: one node, three, and strongSwan
+//!   setup       time from IKE_SA_INIT to the IKE_AUTH response, set-ups per second, CPU time of each
+//!   proofs      connects by PSK, certificate and password: one node, three nodes, and strongSwan
 //!   commit      durable commits and flushes of the log
-//!   throughput  ESP through strongSwan and through our own client, beside strongSwan as the gateway
-//!   gap         `kill -9` and restart under a packet every millisecond
+//!   throughput  ESP with strongSwan and with the built-in client, compared with a strongSwan gateway
+//!   gap         `kill -9` and restart under one packet per millisecond
 //!   memory      resident memory by the number of tunnels
-//!   handover    three nodes: the gap at a client and its parts, for every kind of failure
-//!   download    three nodes: the paper's third test, 500 MB by strongSwan
-//!   alarms      three nodes: handovers and elections although nobody fails
-//!   ha          three nodes against one: throughput, processor time, set-ups, commits, log
+//!   handover    three nodes: the outage at a client and its phases, for every kind of failure
+//!   download    three nodes: the paper's third test, 500 MB through strongSwan
+//!   alarms      three nodes: handovers and elections without a failure
+//!   ha          three nodes against one: throughput, CPU time, set-ups, commits, log
 //!
-//!   measure     processor time of a process and of the whole machine while something runs
-//!   iperf       the traffic: iperf3 between two namespaces, its JSON
-//!   pairs       A-B-B-A rounds of two contenders, the median of the ratios and how sure it is
+//!   measure     CPU time of a process and of the whole machine during a workload
+//!   iperf       the traffic: iperf3 between two namespaces, and its JSON output
+//!   pairs       A-B-B-A rounds of two contenders, the median ratio and its confidence interval
 //! ```
 //!
-//! Client, gateway and server share one machine, so throughput alone says little: the cost of a gigabyte on the
-//! gateway says more, and a ratio within one run more than either. What is compared runs in turn, A B A B. Every
-//! figure stands as a median with the smallest and the largest; beside each table is how busy the machine was with
-//! other things.
+//! Client, gateway and server share one machine, so throughput alone means little. The gateway's CPU time per gigabyte
+//! is more meaningful, and a ratio within one run more so. Contenders alternate, A B A B. Every result is a median with
+//! its minimum and maximum, and each table is followed by the machine's load average.
 
 mod alarms;
 mod authentication;
@@ -43,12 +42,12 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::net::world::Bed;
+use crate::net::world::TestEnv;
 use crate::support::outcome::{Context, Result, Stop};
 use table::Table;
 
 pub use iperf::{Iperf, Traffic};
-pub use measure::{Figures, measure};
+pub use measure::{CpuUsage, measure};
 pub use pairs::{Ratio, compare};
 
 /// One benchmark.
@@ -56,15 +55,15 @@ pub use pairs::{Ratio, compare};
 pub struct Benchmark {
     pub name: &'static str,
     pub what: &'static str,
-    run: fn(&Bed, Extent) -> Result<Vec<Table>>,
+    run: fn(&TestEnv, Extent) -> Result<Vec<Table>>,
 }
 
-/// How much is measured.
+/// The size of a benchmark run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// Enough to see whether it works, some seconds each.
+    /// A smoke test of a few seconds per benchmark.
     Quick,
-    /// Enough to quote, below three minutes each on an idle machine.
+    /// Long enough to publish: under three minutes per benchmark on an idle machine.
     Full,
 }
 
@@ -78,41 +77,43 @@ impl Extent {
 }
 
 pub const ALL: &[Benchmark] = &[
-    Benchmark { name: "setup", what: "tunnel set-ups: time, rate, processor time", run: setup::run },
-    Benchmark { name: "proofs", what: "connects by method of authentication", run: authentication::run },
+    Benchmark { name: "setup", what: "tunnel set-ups: time, rate, CPU time", run: setup::run },
+    Benchmark { name: "proofs", what: "connects by authentication method", run: authentication::run },
     Benchmark { name: "commit", what: "durable commits and flushes of the log", run: commit::run },
-    Benchmark { name: "throughput", what: "ESP: Gbit/s and processor time per GB", run: throughput::run },
+    Benchmark { name: "throughput", what: "ESP: Gbit/s and CPU time per GB", run: throughput::run },
     Benchmark { name: "gap", what: "kill -9 and restart under traffic", run: gap::run },
     Benchmark { name: "memory", what: "resident memory by number of tunnels", run: memory::run },
     Benchmark {
         name: "handover",
-        what: "the gap when a tunnel's owner fails, and its parts",
+        what: "the outage when a tunnel's owner fails, and its phases",
         run: handover::run,
     },
     Benchmark { name: "download", what: "extra time of a download across a failure", run: download::run },
-    Benchmark { name: "alarms", what: "false alarms with all processors busy", run: alarms::run },
-    Benchmark { name: "ha", what: "what three nodes cost against one", run: ha::run },
+    Benchmark { name: "alarms", what: "false alarms with all CPUs busy", run: alarms::run },
+    Benchmark { name: "ha", what: "the cost of three nodes compared with one", run: ha::run },
 ];
 
-/// Runs the benchmarks of these names, or all; true when each has printed its figures. With `json`, writes them there too.
+/// Runs the named benchmarks, or all if `names` is empty, and also writes the results to `json` if given. Returns
+/// whether none failed.
 pub fn run(names: &[String], extent: Extent, json: Option<&Path>) -> Result<bool> {
     let unknown = names.iter().find(|name| ALL.iter().all(|benchmark| benchmark.name != *name));
     if let Some(name) = unknown {
         let known: Vec<&str> = ALL.iter().map(|benchmark| benchmark.name).collect();
-        return Err(Stop::Failed(format!("no benchmark is called {name}; there are {}", known.join(", "))));
+        return Err(Stop::Failed(format!("unknown benchmark {name}; available: {}", known.join(", "))));
     }
     let chosen = ALL.iter().filter(|one| names.is_empty() || names.iter().any(|name| name == one.name));
     if cfg!(debug_assertions) {
-        println!("a debug build: its figures mean nothing; use `cargo figures`");
+        println!("debug build: the results are meaningless; use `cargo figures`");
     }
     let (mut results, mut complete) = (serde_json::Map::new(), true);
     for benchmark in chosen {
         println!("\n== {}: {}", benchmark.name, benchmark.what);
-        let dir = tempfile::Builder::new().prefix("pontoon-bench-").tempdir().context("temporary folder")?;
-        let (load, begun) = (Load::now(), Instant::now());
-        let tables = (benchmark.run)(&Bed::new(dir.path()), extent);
-        let seconds = begun.elapsed().as_secs_f64();
-        let busy = format!("load before {}, after {}; took {seconds:.0} s", load.0, Load::now().0);
+        let dir =
+            tempfile::Builder::new().prefix("pontoon-bench-").tempdir().context("temporary directory")?;
+        let (load, started) = (LoadAverage::now(), Instant::now());
+        let tables = (benchmark.run)(&TestEnv::new(dir.path()), extent);
+        let seconds = started.elapsed().as_secs_f64();
+        let busy = format!("load before {}, after {}; took {seconds:.0} s", load.0, LoadAverage::now().0);
         let result = match tables {
             Ok(tables) => {
                 tables.iter().for_each(|table| print!("\n{table}"));
@@ -123,7 +124,7 @@ pub fn run(names: &[String], extent: Extent, json: Option<&Path>) -> Result<bool
                 json!({ "skipped": why })
             }
             Err(Stop::Failed(why) | Stop::Broken(why)) => {
-                println!("   no figures: {why}");
+                println!("   failed: {why}");
                 complete = false;
                 json!({ "failed": why })
             }
@@ -139,13 +140,13 @@ pub fn run(names: &[String], extent: Extent, json: Option<&Path>) -> Result<bool
     Ok(complete)
 }
 
-/// The three load averages: how many threads wanted a processor in the last 1, 5 and 15 minutes.
-struct Load(String);
+/// The load averages over 1, 5 and 15 minutes.
+struct LoadAverage(String);
 
-impl Load {
-    fn now() -> Load {
+impl LoadAverage {
+    fn now() -> LoadAverage {
         let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        Load(text.split(' ').take(3).collect::<Vec<_>>().join(" "))
+        LoadAverage(text.split(' ').take(3).collect::<Vec<_>>().join(" "))
     }
 }
 
@@ -160,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_does_not_exist_is_told_before_anything_runs() {
+    fn unknown_benchmark_is_rejected_before_running() {
         let error = run(&["setupp".to_owned()], Extent::Quick, None).unwrap_err();
         assert!(
             error.to_string().contains("setup, proofs, commit, throughput, gap, memory, handover"),

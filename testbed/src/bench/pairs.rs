@@ -1,38 +1,38 @@
-//! Two contenders, measured in turn: A B, B A, A B, ... and the median of the ratios.
+//! Measures two contenders alternately (A B, B A, A B, ...) and reports the median of the ratios.
 //!
-//! A machine that other guests share drifts within minutes. Neighbours in time share the drift, so each pair gives one
-//! ratio, and the order alternates so that neither is always the second. How sure the median is comes from a bootstrap
-//! over the pairs, seeded, so that the same figures give the same interval.
+//! A shared virtual machine drifts within minutes. Adjacent runs share the drift, so each pair gives one ratio, and the
+//! order alternates so that neither contender always runs second. The confidence interval comes from a bootstrap over
+//! the pairs, seeded so that the same measurements give the same interval.
 
 use crypto::rng::{Rng, SeededRng};
 use serde::Serialize;
 
-use super::Figures;
+use super::CpuUsage;
 use crate::support::outcome::{Result, Stop};
 
-/// Pairs in which the hypervisor took more than this share away do not count.
+/// Pairs in which the hypervisor stole more than this share of the time are discarded.
 const STEAL_MAX: f64 = 0.01;
 
 const RESAMPLES: usize = 2_000;
 
-/// A against B: below one, A costs less.
+/// The ratio of A to B. Below one, A costs less.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Ratio {
     pub median: f64,
-    /// The interval that holds the median with 95 %.
+    /// The 95 % confidence interval of the median.
     pub low: f64,
     pub high: f64,
-    /// Pairs that counted, and pairs that did not since the machine was disturbed.
+    /// The number of pairs used, and of pairs discarded because the machine was disturbed.
     pub pairs: usize,
     pub disturbed: usize,
 }
 
-/// Measures `pairs` pairs (seven or more make sense) and compares `value`, such as `Figures::cpu_s_per_gb`.
+/// Measures `pairs` pairs (use seven or more) and compares `value`, such as `CpuUsage::cpu_s_per_gb`.
 pub fn compare(
     pairs: usize,
-    mut a: impl FnMut() -> Result<Figures>,
-    mut b: impl FnMut() -> Result<Figures>,
-    value: impl Fn(&Figures) -> f64,
+    mut a: impl FnMut() -> Result<CpuUsage>,
+    mut b: impl FnMut() -> Result<CpuUsage>,
+    value: impl Fn(&CpuUsage) -> f64,
 ) -> Result<Ratio> {
     let (mut ratios, mut disturbed) = (Vec::new(), 0);
     for round in 0..pairs {
@@ -66,7 +66,7 @@ fn median(values: &mut [f64]) -> Option<f64> {
     }
 }
 
-/// The 2.5 and 97.5 % quantiles of the medians of as many values drawn with replacement.
+/// Returns the 2.5 and 97.5 % quantiles of the bootstrap medians.
 fn interval(values: &[f64]) -> (f64, f64) {
     let mut rng = SeededRng::new(1);
     let mut medians: Vec<f64> = (0..RESAMPLES)
@@ -86,8 +86,8 @@ mod tests {
 
     use super::*;
 
-    fn figures(process_cpu_s: f64, steal_share: f64) -> Figures {
-        Figures {
+    fn usage(process_cpu_s: f64, steal_share: f64) -> CpuUsage {
+        CpuUsage {
             wall_s: 1.0,
             bytes: 1_000_000_000,
             process_cpu_s,
@@ -98,15 +98,15 @@ mod tests {
     }
 
     #[test]
-    fn drift_that_both_share_does_not_count() {
+    fn shared_drift_cancels_out() {
         let (drift, order) = (RefCell::new(1.0), RefCell::new(String::new()));
         let run = |name: char, cost: f64| {
             let mut drift = drift.borrow_mut();
             *drift *= 1.03;
             order.borrow_mut().push(name);
-            Ok(figures(cost * *drift, 0.0))
+            Ok(usage(cost * *drift, 0.0))
         };
-        let ratio = compare(8, || run('a', 1.0), || run('b', 2.0), Figures::cpu_s_per_gb).unwrap();
+        let ratio = compare(8, || run('a', 1.0), || run('b', 2.0), CpuUsage::cpu_s_per_gb).unwrap();
         assert_eq!(*order.borrow(), "abbaabbaabbaabba");
         assert!((ratio.median - 0.5).abs() < 0.002, "{ratio:?}");
         assert!(ratio.low <= ratio.median && ratio.median <= ratio.high && ratio.high - ratio.low < 0.04);
@@ -114,16 +114,16 @@ mod tests {
     }
 
     #[test]
-    fn disturbed_pairs_are_left_out_and_none_left_is_an_error() {
+    fn disturbed_pairs_are_discarded_and_none_left_is_an_error() {
         let mut round = 0;
         let a = || {
             round += 1;
-            Ok(if round == 2 { figures(100.0, 0.2) } else { figures(3.0, 0.0) })
+            Ok(if round == 2 { usage(100.0, 0.2) } else { usage(3.0, 0.0) })
         };
-        let ratio = compare(3, a, || Ok(figures(1.0, 0.0)), Figures::cpu_s_per_gb).unwrap();
+        let ratio = compare(3, a, || Ok(usage(1.0, 0.0)), CpuUsage::cpu_s_per_gb).unwrap();
         assert_eq!(ratio, Ratio { median: 3.0, low: 3.0, high: 3.0, pairs: 2, disturbed: 1 });
-        let stolen = || Ok(figures(1.0, 0.5));
-        assert!(compare(3, stolen, stolen, Figures::cpu_s_per_gb).is_err());
-        assert!(compare(2, stolen, || Err("it failed".into()), Figures::cpu_s_per_gb).is_err());
+        let stolen = || Ok(usage(1.0, 0.5));
+        assert!(compare(3, stolen, stolen, CpuUsage::cpu_s_per_gb).is_err());
+        assert!(compare(2, stolen, || Err("it failed".into()), CpuUsage::cpu_s_per_gb).is_err());
     }
 }

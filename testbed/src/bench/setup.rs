@@ -1,150 +1,164 @@
-//! How long a tunnel takes to come up, how many come up in a second, and what each costs the gateway.
+//! Tunnel set-up latency, set-ups per second, and the gateway's CPU time per set-up.
 //!
-//! Every set-up of ours is committed to the log on disk before the reply of IKE_AUTH leaves; strongSwan, measured in
-//! turn with it, keeps its SAs in memory only. The clients share the machine with the gateway, so the rate is that of
-//! both together; the gateway's processor time is its own.
+//! pontoon commits every set-up to its log on disk before it sends the IKE_AUTH response; strongSwan, measured
+//! alternately, keeps its SAs only in memory. The clients share the machine with the gateway, so the rate reflects
+//! both; the gateway's CPU time is measured separately.
 
 use std::time::Instant;
 
 use super::Extent;
-use super::measure::{Figures, measure};
+use super::measure::{CpuUsage, measure};
 use super::table::{Cell, Table, quantile, sorted};
 use crate::fixtures::single_node::Gateway;
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::client::{Connected, Crowd, ESP, IKE};
+use crate::net::client::{ClientPool, ConnectStats, ESP, IKE};
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, World};
+use crate::net::world::{TestEnv, World};
 use crate::support::outcome::{Context, Result, Stop};
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
-    let mut sites = vec![Site::pontoon(bed)?];
-    match Site::strongswan(bed) {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
+    let mut sites = vec![Site::pontoon(env)?];
+    match Site::strongswan(env) {
         Ok(site) => sites.push(site),
-        Err(stop) if stop.is_skip() => println!("   strongSwan is left out: {stop}"),
+        Err(stop) if stop.is_skip() => println!("   strongSwan is skipped: {stop}"),
         Err(stop) => return Err(stop),
     }
-    let mut tables = vec![own_clients(&sites, extent)?];
+    let mut tables = vec![builtin_clients(&sites, extent)?];
     if sites.len() > 1 {
         tables.push(charon_clients(&sites, extent)?);
     }
     Ok(tables)
 }
 
-/// A gateway in a world of its own.
+/// A gateway in its own test network.
 pub struct Site {
     pub name: &'static str,
     pub pid: u32,
-    // What runs before the world that it runs in.
-    _gateway: Runs,
+    // Drop order: the daemon before its namespaces.
+    _gateway: GatewayProcess,
     pub world: World,
 }
 
-enum Runs {
+enum GatewayProcess {
     Pontoon { _node: Pontoon },
     Strongswan { _charon: Charon },
 }
 
 impl Site {
-    pub fn pontoon(bed: &Bed) -> Result<Site> {
-        let world = World::new(bed)?;
+    pub fn pontoon(env: &TestEnv) -> Result<Site> {
+        let world = World::new(env)?;
         let node = Pontoon::start(&world, &gateway().toml())?;
-        let pid = node.pid().context("the node does not run")?;
-        Ok(Site { name: "pontoon", pid, _gateway: Runs::Pontoon { _node: node }, world })
+        let pid = node.pid().context("the node is not running")?;
+        Ok(Site { name: "pontoon", pid, _gateway: GatewayProcess::Pontoon { _node: node }, world })
     }
 
-    pub fn strongswan(bed: &Bed) -> Result<Site> {
+    pub fn strongswan(env: &TestEnv) -> Result<Site> {
         Charon::require()?;
-        let world = World::new(bed)?;
-        world.give_service_addresses_to_kernel()?;
-        // It would turn most of a crowd behind one address away; ours asks them for cookies and serves them.
+        let world = World::new(env)?;
+        world.assign_service_addresses()?;
+        // DoS protection would reject most clients, which share one address. pontoon requests cookies and serves them.
         let settings = Settings { dos_protection: false, ..Settings::default() };
         let charon = Charon::start(&world.gateway, &world.path("gateway"), &settings)?;
         charon.load(&Connection::gateway().suites(IKE, ESP))?;
         let pid = charon.pid();
-        Ok(Site { name: "strongSwan", pid, _gateway: Runs::Strongswan { _charon: charon }, world })
+        Ok(Site { name: "strongSwan", pid, _gateway: GatewayProcess::Strongswan { _charon: charon }, world })
     }
 }
 
-/// The gateway configuration of all benchmarks.
+/// Returns the gateway configuration of all benchmarks.
 pub fn gateway() -> Gateway {
     Gateway { ike: vec![IKE.to_owned()], esp: vec![ESP.to_owned()], ..Gateway::default() }
 }
 
-/// The rounds of one gateway and one number of clients at once.
+/// The rounds of one gateway at one concurrency.
 #[derive(Default)]
 struct Rounds {
     p50_ms: Vec<f64>,
     p99_ms: Vec<f64>,
     per_second: Vec<f64>,
     cpu_ms: Vec<f64>,
-    repeated: u64,
+    retransmissions: u64,
 }
 
 impl Rounds {
-    fn add(&mut self, connected: &Connected, figures: &Figures) {
+    fn add(&mut self, connected: &ConnectStats, usage: &CpuUsage) {
         let took_ms = sorted(&connected.took_ms);
         self.p50_ms.extend(quantile(&took_ms, 0.5));
         self.p99_ms.extend(quantile(&took_ms, 0.99));
         let count = took_ms.len() as f64;
         self.per_second.push(count / connected.elapsed.as_secs_f64());
-        // To the nanosecond; the process's own account counts in hundredths of a second.
-        self.cpu_ms.push(figures.threads_cpu_s * 1e3 / count);
-        self.repeated += connected.repeated;
+        // Thread times have nanosecond resolution; the process time only has 10 ms.
+        self.cpu_ms.push(usage.threads_cpu_s * 1e3 / count);
+        self.retransmissions += connected.retransmissions;
     }
 }
 
-/// By our own initiator, with so many clients at once.
-fn own_clients(sites: &[Site], extent: Extent) -> Result<Table> {
+/// Measures set-ups by the built-in initiator at several concurrencies.
+fn builtin_clients(sites: &[Site], extent: Extent) -> Result<Table> {
     let loads = extent.choose([(1, 50), (16, 100), (128, 200)], [(1, 200), (16, 500), (128, 1_000)]);
     let rounds = extent.choose(1, 3);
-    let mut found: Vec<Rounds> = Vec::new();
-    found.resize_with(loads.len() * sites.len(), Rounds::default);
+    let mut samples: Vec<Rounds> = Vec::new();
+    samples.resize_with(loads.len() * sites.len(), Rounds::default);
     for _ in 0..rounds {
-        for (row, &(at_once, count)) in loads.iter().enumerate() {
+        for (row, &(concurrency, count)) in loads.iter().enumerate() {
             for (place, site) in sites.iter().enumerate() {
-                let (connected, figures) = connect(site, count, at_once)?;
-                found[row * sites.len() + place].add(&connected, &figures);
+                let (connected, usage) = connect(site, count, concurrency)?;
+                samples[row * sites.len() + place].add(&connected, &usage);
             }
         }
     }
     let mut table = Table::new(
-        format!("our own clients, {IKE} / {ESP}, {rounds} rounds in turn; all deleted after each round"),
-        &["gateway", "at once", "tunnels", "p50 ms", "p99 ms", "set-ups/s", "gateway CPU ms each", "requests repeated"],
+        format!(
+            "built-in clients, {IKE} / {ESP}, {rounds} alternating rounds; all SAs deleted after each round"
+        ),
+        &[
+            "gateway",
+            "at once",
+            "tunnels",
+            "p50 ms",
+            "p99 ms",
+            "set-ups/s",
+            "gateway CPU ms each",
+            "requests repeated",
+        ],
     )
-    .note("strongSwan without cookies and limits for clients of one address, pontoon with its cookies")
-    .note("p50, p99: from IKE_SA_INIT to the reply of IKE_AUTH; pontoon's is on disk by then, strongSwan's in memory");
-    for (at, rounds) in found.iter().enumerate() {
-        let ((at_once, count), site) = (loads[at / sites.len()], &sites[at % sites.len()]);
+    .note("strongSwan without cookies and per-address limits, pontoon with cookies")
+    .note(
+        "p50, p99: from IKE_SA_INIT to the IKE_AUTH response; pontoon's SA is on disk by then, \
+         strongSwan's in memory",
+    );
+    for (at, rounds) in samples.iter().enumerate() {
+        let ((concurrency, count), site) = (loads[at / sites.len()], &sites[at % sites.len()]);
         table.row(vec![
             site.name.into(),
-            Cell::Text(at_once.to_string()),
+            Cell::Text(concurrency.to_string()),
             Cell::Text(count.to_string()),
             Cell::spread(&rounds.p50_ms),
             Cell::spread(&rounds.p99_ms),
             Cell::spread(&rounds.per_second),
             Cell::spread(&rounds.cpu_ms),
-            Cell::Text(rounds.repeated.to_string()),
+            Cell::Text(rounds.retransmissions.to_string()),
         ]);
     }
     Ok(table)
 }
 
-fn connect(site: &Site, count: usize, at_once: usize) -> Result<(Connected, Figures)> {
+fn connect(site: &Site, count: usize, concurrency: usize) -> Result<(ConnectStats, CpuUsage)> {
     let pid = site.pid;
-    let run = move || -> Result<(Connected, Figures)> {
-        let mut crowd = Crowd::open()?;
+    let run = move || -> Result<(ConnectStats, CpuUsage)> {
+        let mut pool = ClientPool::open()?;
         let mut connected = None;
-        let figures = measure(pid, || {
-            connected = Some(crowd.connect(count, at_once)?);
+        let usage = measure(pid, || {
+            connected = Some(pool.connect(count, concurrency)?);
             Ok(0)
         })?;
-        crowd.disconnect()?;
-        Ok((connected.context("nothing was measured")?, figures))
+        pool.disconnect()?;
+        Ok((connected.context("nothing was measured")?, usage))
     };
     site.world.client.within(run)?.map_err(|stop| Stop::Failed(format!("{}: {stop}", site.name)))
 }
 
-/// By strongSwan as the client, one after the other.
+/// Measures sequential set-ups with strongSwan as the client.
 fn charon_clients(sites: &[Site], extent: Extent) -> Result<Table> {
     let count = extent.choose(5, 30);
     let mut clients = Vec::new();
@@ -157,17 +171,17 @@ fn charon_clients(sites: &[Site], extent: Extent) -> Result<Table> {
             let name = format!("charon{number}");
             let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(&name) };
             client.load(&connection.suites(IKE, ESP))?;
-            let begun = Instant::now();
+            let started = Instant::now();
             client.initiate(&name)?;
-            took_ms.push(begun.elapsed().as_secs_f64() * 1e3);
+            took_ms.push(started.elapsed().as_secs_f64() * 1e3);
             client.terminate(&name)?;
         }
     }
     let mut table = Table::new(
-        format!("strongSwan as the client, {count} set-ups one after the other, the two gateways in turn"),
+        format!("strongSwan as the client, {count} sequential set-ups, alternating between the two gateways"),
         &["gateway", "p50 ms", "p99 ms", "median (min-max) ms"],
     )
-    .note("the client's whole `initiate`: its own work, routes and logging included");
+    .note("the client's whole `initiate`, including its own processing, routes and logging");
     for (site, took_ms) in sites.iter().zip(&took_ms) {
         let sorted = sorted(took_ms);
         let (p50, p99) = (quantile(&sorted, 0.5), quantile(&sorted, 0.99));

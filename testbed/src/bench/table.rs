@@ -1,11 +1,11 @@
-//! A table of figures: for people as columns, for programs as JSON.
+//! A table of benchmark results, printed as columns or written as JSON.
 
 use std::fmt;
 
 pub use node::bench::results::{quantile, sorted};
 use serde_json::{Map, Value, json};
 
-/// Figures with what they are.
+/// Results with a title, column names and notes.
 #[derive(Clone, Debug)]
 pub struct Table {
     title: String,
@@ -17,15 +17,15 @@ pub struct Table {
 #[derive(Clone, Debug)]
 pub enum Cell {
     Text(String),
-    /// One figure.
+    /// A single measurement.
     Number(f64),
-    /// The same figure several times.
+    /// A repeated measurement.
     Spread(Spread),
     /// Nothing was measured.
     Nothing,
 }
 
-/// The median of several measurements, the smallest and the largest.
+/// The median, minimum and maximum of several measurements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
     pub median: f64,
@@ -35,7 +35,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// `None` when nothing was measured. What is not a number does not count.
+    /// Ignores NaN. Returns `None` if no value remains.
     pub fn of(values: &[f64]) -> Option<Spread> {
         let sorted = sorted(values);
         Some(Spread {
@@ -52,13 +52,13 @@ impl Table {
         Table { title: title.into(), columns: columns.to_vec(), rows: Vec::new(), notes: Vec::new() }
     }
 
-    /// One cell a column.
+    /// Appends a row with one cell per column.
     pub fn row(&mut self, cells: Vec<Cell>) {
         debug_assert_eq!(cells.len(), self.columns.len());
         self.rows.push(cells);
     }
 
-    /// What one must know to read the figures.
+    /// Adds a note that explains the results.
     pub fn note(mut self, text: impl Into<String>) -> Table {
         self.notes.push(text.into());
         self
@@ -117,7 +117,7 @@ impl fmt::Display for Cell {
     }
 }
 
-/// Three digits that count.
+/// Formats a number with about three significant digits.
 fn short(number: f64) -> String {
     match number.abs() {
         size if size >= 99.95 => format!("{number:.0}"),
@@ -150,12 +150,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spread_passes_over_what_is_no_number() {
+    fn spread_ignores_nan() {
         assert_eq!(Spread::of(&[3.0, f64::NAN, 1.0]).map(|it| (it.median, it.count)), Some((2.0, 2)));
     }
 
     #[test]
-    fn a_table_is_read_by_people_and_by_programs() {
+    fn table_renders_as_text_and_json() {
         let mut table = Table::new("cost", &["who", "CPU-s/GB"]).note("of gold");
         table.row(vec!["a".into(), Cell::spread(&[3.0, 1.0, 20.0])]);
         table.row(vec!["longer".into(), Cell::Nothing]);

@@ -1,35 +1,35 @@
-//! ESP through a gateway: how much passes, and what a gigabyte costs.
+//! ESP throughput of a gateway, and its CPU time per gigabyte.
 //!
 //! ```text
-//!   strongSwan ── pontoon ──── server
-//!   strongSwan ── strongSwan ─ server      each in namespaces of its own, measured in turn
-//!   our client ── pontoon ──── server
+//!   strongSwan ────── pontoon ──── server
+//!   strongSwan ────── strongSwan ─ server      each in its own namespaces, measured alternately
+//!   built-in client ─ pontoon ──── server
 //! ```
 //!
-//! One TCP stream. Virtual cables pass super-packets whole, which no wire does, so there are two modes: offloads on, and
-//! every packet at its size on the wire.
+//! One TCP stream. Virtual links pass GSO super-packets whole, unlike a physical link, so there are two modes: offloads
+//! on, and every packet at its size on the wire.
 
 use std::fmt;
 
 use super::Extent;
 use super::iperf::Iperf;
-use super::measure::{Figures, measure};
+use super::measure::{CpuUsage, measure};
 use super::setup::Site;
 use super::table::{Cell, Table};
 use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::client::{ESP, IKE, Tunnel};
-use crate::net::world::{Bed, SERVER};
+use crate::net::world::{SERVER, TestEnv};
 use crate::support::outcome::{Context, Result};
 
-pub fn run(bed: &Bed, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     crate::support::exec::require("iperf3")?;
-    let contenders = contenders(bed)?;
+    let contenders = contenders(env)?;
     let mut tables = Vec::new();
     for mode in [Mode::Offloads, Mode::Wire] {
         if mode == Mode::Wire {
             contenders.iter().try_for_each(|contender| contender.site.world.turn_offloads_off())?;
         }
-        tables.push(compare(bed, &contenders, mode, extent)?);
+        tables.push(compare(env, &contenders, mode, extent)?);
     }
     Ok(tables)
 }
@@ -41,7 +41,7 @@ struct Contender {
 
 enum Client {
     Strongswan { _charon: Charon },
-    Ours { _tunnel: Tunnel },
+    BuiltIn { _tunnel: Tunnel },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,11 +50,11 @@ enum Mode {
     Wire,
 }
 
-fn contenders(bed: &Bed) -> Result<Vec<Contender>> {
+fn contenders(env: &TestEnv) -> Result<Vec<Contender>> {
     let mut contenders = Vec::new();
     match Charon::require() {
         Ok(()) => {
-            for site in [Site::pontoon(bed)?, Site::strongswan(bed)?] {
+            for site in [Site::pontoon(env)?, Site::strongswan(env)?] {
                 let charon =
                     Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?;
                 charon.load(&Connection::client("alice").suites(IKE, ESP))?;
@@ -63,18 +63,18 @@ fn contenders(bed: &Bed) -> Result<Vec<Contender>> {
                 contenders.push(Contender { client: Client::Strongswan { _charon: charon }, site });
             }
         }
-        Err(stop) => println!("   strongSwan is left out: {stop}"),
+        Err(stop) => println!("   strongSwan is skipped: {stop}"),
     }
-    let site = Site::pontoon(bed)?;
+    let site = Site::pontoon(env)?;
     let tunnel = Tunnel::up(&site.world)?;
-    contenders.push(Contender { client: Client::Ours { _tunnel: tunnel }, site });
+    contenders.push(Contender { client: Client::BuiltIn { _tunnel: tunnel }, site });
     Ok(contenders)
 }
 
-fn compare(bed: &Bed, contenders: &[Contender], mode: Mode, extent: Extent) -> Result<Table> {
+fn compare(env: &TestEnv, contenders: &[Contender], mode: Mode, extent: Extent) -> Result<Table> {
     let (rounds, seconds) = extent.choose((1, 2), (3, 4));
     let mut table = Table::new(
-        format!("{mode}, {ESP}, one TCP stream, {rounds} rounds of {seconds} s in turn"),
+        format!("{mode}, {ESP}, one TCP stream, {rounds} alternating rounds of {seconds} s"),
         &[
             "client -> gateway",
             "direction",
@@ -86,13 +86,13 @@ fn compare(bed: &Bed, contenders: &[Contender], mode: Mode, extent: Extent) -> R
         ],
     )
     .note("/ strongSwan: gateway CPU-s/GB divided by that of strongSwan's gateway in the same round")
-    .note("machine: all that both processors did, other programs too; lost: TCP segments sent again");
+    .note("machine: busy time of all CPUs, including other programs; lost: retransmitted TCP segments");
     for download in [false, true] {
         let mut runs: Vec<Vec<Run>> = Vec::new();
         runs.resize_with(contenders.len(), Vec::new);
         for _ in 0..rounds {
             for (contender, runs) in contenders.iter().zip(&mut runs) {
-                runs.push(one(bed, contender, Iperf { seconds, download, ..Iperf::default() })?);
+                runs.push(measure_run(env, contender, Iperf { seconds, download, ..Iperf::default() })?);
             }
         }
         let base = contenders.iter().position(|contender| contender.site.name == "strongSwan");
@@ -119,14 +119,14 @@ fn compare(bed: &Bed, contenders: &[Contender], mode: Mode, extent: Extent) -> R
 struct Run {
     gbit_per_s: f64,
     retransmits: u64,
-    figures: Figures,
+    figures: CpuUsage,
 }
 
-fn one(bed: &Bed, contender: &Contender, iperf: Iperf) -> Result<Run> {
+fn measure_run(env: &TestEnv, contender: &Contender, iperf: Iperf) -> Result<Run> {
     let Site { world, pid, .. } = &contender.site;
     let mut traffic = None;
     let figures = measure(*pid, || {
-        let seen = iperf.run(&world.client, &world.server, SERVER.into(), &bed.path(""))?;
+        let seen = iperf.run(&world.client, &world.server, SERVER.into(), &env.path(""))?;
         traffic = Some(seen);
         Ok(seen.bytes)
     })
@@ -139,7 +139,7 @@ impl fmt::Display for Contender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let client = match self.client {
             Client::Strongswan { .. } => "strongSwan",
-            Client::Ours { .. } => "our client",
+            Client::BuiltIn { .. } => "built-in client",
         };
         write!(f, "{client} -> {}", self.site.name)
     }
@@ -148,7 +148,7 @@ impl fmt::Display for Contender {
 impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Mode::Offloads => "offloads of the cables on",
+            Mode::Offloads => "link offloads on",
             Mode::Wire => "every packet at its size on the wire",
         })
     }

@@ -1,112 +1,118 @@
-//! What is judged when a run has ended, and was quiet for a moment.
+//! The checks that run after a chaos run has ended and settled.
 
 use super::load::History;
-use super::{Plan, REKEYER, Round, VISITOR, exercised, extra_checks, rekey_collision, silence};
+use super::{Plan, REKEYER, Round, TRANSIENT_PREFIX, exercised, extra_checks, rekey_collision, silence};
 use crate::checkers::history::Absence;
-use crate::checkers::i11_unauthenticated::Visit;
+use crate::checkers::i11_unauthenticated::Burst;
 use crate::checkers::s23_rekeys::Rekey;
 use crate::checkers::view::{Sa, View};
 use crate::checkers::{
     i4_survives, i5_stays_deleted, i7_once, i11_unauthenticated, revisions, s5_skips, s23_rekeys,
 };
-use crate::fixtures::cluster::{Allowed, Bridge, Proof, Seen, grants, views};
-use crate::net::world::{Bed, SERVICE, echo};
+use crate::fixtures::cluster::{Allowed, CapturedTraffic, ClusterFixture, InvariantCheck, grants, views};
+use crate::net::world::{SERVICE, TestEnv, echo};
 use crate::support::now_us;
 use crate::support::outcome::Result;
 
-/// How long an owner may go on with a child that was replaced: it may be cut off, and then has its lease.
+/// How long an owner may keep using a replaced Child SA. A partitioned owner continues until its lease expires.
 pub const GRACE_US: u64 = 1_000_000;
 
-/// Packets of one SPI that a deposed owner may send late where processes are held up: what one batch holds of it, where the
-/// whole tunnel has a hundred a second.
+/// Packets per SPI that a deposed owner may send late when processes are suspended: that SPI's share of one batch, at
+/// 100 packets per second per tunnel.
 const LATE_MAX: u64 = 4;
 
-/// Packets that may come in once more for each fault: a network that repeats them can show one to an owner that fails, and to
-/// the next one before that has heard of it.
-const AGAIN_MAX: u64 = 4;
+/// Duplicate deliveries allowed per fault. The network can deliver a packet to a failing owner, and a copy to the next
+/// owner before that has learned of the first.
+const DUPLICATES_MAX: u64 = 4;
 
-/// All that was written down.
-pub struct Ended<'a> {
+/// Everything recorded during a run.
+pub struct RunRecord<'a> {
     pub plan: &'a Plan,
     pub rounds: Vec<Round>,
     pub history: History,
-    /// Rekeys that both sides had begun.
-    pub crossings: Vec<Rekey>,
-    pub visits: Vec<Visit>,
-    /// What the client had in the beginning, and must have in the end.
-    pub told: Vec<Sa>,
-    /// The revisions of the configuration in the beginning and in the end.
+    /// Rekeys that both sides initiated simultaneously.
+    pub collisions: Vec<Rekey>,
+    pub visits: Vec<Burst>,
+    /// The client's SAs at the start, which must still exist at the end.
+    pub initial_sas: Vec<Sa>,
+    /// The configuration revisions at the start and at the end.
     pub first: u64,
     pub last: u64,
 }
 
-impl Ended<'_> {
-    /// An error also when it has not exercised what it is for.
-    pub fn judge(&self, bed: &Bed, bridge: &Bridge, proof: Proof) -> Result {
-        let Ended { plan, rounds, history, crossings, visits, told, first, last } = self;
+impl RunRecord<'_> {
+    /// Runs all checks. Also fails if the run did not exercise its faults.
+    pub fn check(&self, env: &TestEnv, bridge: &ClusterFixture, proof: InvariantCheck) -> Result {
+        let RunRecord { plan, rounds, history, collisions, visits, initial_sas: reported, first, last } =
+            self;
         i11_unauthenticated::check(visits).must_hold("I11")?;
         let views = views(bridge)?;
-        survived(told, &views)?;
-        let held_up = plan.strikes.iter().any(|nemesis| nemesis.stops_processes());
-        let late_max = if held_up { LATE_MAX } else { 0 };
-        let seen = proof.end(bed, bridge, Allowed { late_max, new_sas: true })?;
-        silence::check(bed, &bridge.cluster, &seen, rounds)?;
+        check_sas_survived(reported, &views)?;
+        let suspends = plan.faults.iter().any(|nemesis| nemesis.stops_processes());
+        let late_max = if suspends { LATE_MAX } else { 0 };
+        let seen = proof.finish(env, bridge, Allowed { late_max, new_sas: true })?;
+        silence::check(env, &bridge.cluster, &seen, rounds)?;
         s5_skips::check(&grants(&bridge.cluster)?, &seen.outside, SERVICE.into()).must_hold("S5")?;
-        let rekeys = [history.rekeys(), crossings.clone(), left_at_nodes(&views)].concat();
+        let rekeys = [history.rekeys(), collisions.clone(), left_at_nodes(&views)].concat();
         s23_rekeys::check(&seen.outside, SERVICE.into(), &rekeys, GRACE_US, late_max).must_hold("S23")?;
         let (attempts, exchanges) = (history.attempts(), history.exchanges());
         revisions::check(&attempts, &history.reads(), *first, *last).must_hold("S19")?;
         i5_stays_deleted::check(&seen.outside, SERVICE.into(), &history.deleted(), &views).must_hold("I5")?;
-        once(bed, bridge, &seen, rounds)?;
+        check_at_most_once(env, bridge, &seen, rounds)?;
         let absences: Vec<Absence> = rounds.iter().flat_map(Round::absences).collect();
         let mut pages = history.pages();
-        pages.retain(|page| !rounds.iter().any(|round| round.has_forgotten(page)));
-        extra_checks::judge(bed, bridge, &seen, &pages, &absences)?;
-        bed.note(format_args!(
-            "{} of {} exchanges of clients that came and went; {} rekeys under traffic, {} that crossed; {} attempts of \
-             administrators; {} packets of strangers",
+        pages.retain(|page| !rounds.iter().any(|round| round.may_have_lost_term(page)));
+        extra_checks::check(env, bridge, &seen, &pages, &absences)?;
+        env.note(format_args!(
+            "{} of {} exchanges of transient clients; {} rekeys under traffic, {} collisions; {} \
+             configuration attempts; {} unauthenticated packets",
             exchanges.iter().filter(|exchange| exchange.done).count(),
             exchanges.len(),
             history.rekeys().len(),
-            crossings.len(),
+            collisions.len(),
             attempts.len(),
             visits.iter().map(|visit| visit.packets).sum::<u64>()
         ));
-        let (load, crossings) = (plan.load, crossings.len());
-        let run = exercised::Run { load, rounds, exchanges: &exchanges, attempts: &attempts, crossings };
+        let (load, collisions) = (plan.load, collisions.len());
+        let run = exercised::Run { load, rounds, exchanges: &exchanges, attempts: &attempts, collisions };
         exercised::check(&run, &bridge.cluster)
     }
 }
 
-/// I7 for the datagrams of all tunnels.
-fn once(bed: &Bed, bridge: &Bridge, seen: &Seen, rounds: &[Round]) -> Result {
+/// Checks I7 for the datagrams of all tunnels.
+fn check_at_most_once(
+    env: &TestEnv,
+    bridge: &ClusterFixture,
+    seen: &CapturedTraffic,
+    rounds: &[Round],
+) -> Result {
     let mut checker = i7_once::Checker::default();
-    seen.for_each_inside(bridge, |frame| checker.see(frame, echo::PORT))?;
-    bed.note(format_args!("{} datagrams came in again", checker.again()));
-    checker.finish(AGAIN_MAX * rounds.len() as u64).must_hold("I7")
+    seen.for_each_inside(bridge, |frame| checker.observe(frame, echo::PORT))?;
+    env.note(format_args!("{} datagrams were delivered twice", checker.duplicates()));
+    checker.finish(DUPLICATES_MAX * rounds.len() as u64).must_hold("I7")
 }
 
-/// I4 for the tunnels that were there from the beginning: the same SAs, by the word of the client and of every node.
-fn survived(told: &[Sa], views: &[View]) -> Result {
+/// Checks I4: the client and every node report the same SAs for the initial tunnels.
+fn check_sas_survived(reported: &[Sa], views: &[View]) -> Result {
     let ours = |view: &View| {
-        let sas = view.sas.iter().filter(|sa| !sa.peer.starts_with(VISITOR)).cloned();
-        View::new(&view.whose, sas.collect())
+        let sas = view.sas.iter().filter(|sa| !sa.peer.starts_with(TRANSIENT_PREFIX)).cloned();
+        View::new(&view.source, sas.collect())
     };
-    i4_survives::check(told, &views.iter().map(ours).collect::<Vec<_>>()).must_hold("I4")
+    i4_survives::check(reported, &views.iter().map(ours).collect::<Vec<_>>()).must_hold("I4")
 }
 
-/// What each node says in the end of the clients that only rekeyed.
+/// Returns the Child SAs that each node finally reports for the clients that only rekeyed.
 fn left_at_nodes(views: &[View]) -> Vec<Rekey> {
     let of_view = |view: &View| {
         let sas =
             view.sas.iter().filter(|sa| sa.peer.starts_with(REKEYER) || sa.peer == rekey_collision::NAME);
-        let told = sas.map(|sa| Rekey {
-            whose: format!("{} of {}", view.whose, sa.peer),
+        let reported = sas.map(|sa| Rekey {
+            client: format!("{} of {}", view.source, sa.peer),
             gone: Vec::new(),
             left: sa.children.clone(),
             at_us: now_us(),
         });
-        told.collect::<Vec<_>>()
+        reported.collect::<Vec<_>>()
     };
     views.iter().flat_map(of_view).collect()
 }

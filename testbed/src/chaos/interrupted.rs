@@ -1,12 +1,12 @@
-//! Clients whom a fault meets in the middle of an exchange: whoever takes their segment over has to go on with it.
+//! Clients that a fault hits in the middle of an exchange. The new owner of their segment must resume the exchange.
 //!
 //! ```text
-//!   at rest   one guest for each exchange connects until the victim has it, and holds its next request back
-//!   strike    the request leaves, and again, and again; the victim cannot commit ... its successor answers
+//!   stable   one test client per exchange reconnects until the victim owns it, then holds back its next request
+//!   inject   the request is sent and retransmitted; the victim cannot commit ... its successor responds
 //! ```
 //!
-//! An IKE SA that is up is in the log, so its request must be answered. A half-open one is only mirrored, as well as it goes
-//! (DESIGN 6): a run wants to have seen it answered once.
+//! An established IKE SA is in the Raft log, so its request must be answered. A half-open SA is replicated only on a
+//! best-effort basis (docs/architecture.md), so a run requires just one such answer.
 
 use std::fmt;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -14,146 +14,163 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crypto::rng::SeededRng;
-use ipsec::client::Order;
+use ipsec::client::ClientCommand;
 use ipsec::types::ChildSpi;
 
-use super::VISITOR;
+use super::TRANSIENT_PREFIX;
 use crate::ensure;
 use crate::net::world::cluster::{Cluster, Edge};
 use crate::net::world::pontoon::PSK;
-use crate::net::world::test_client::{Guest, Manners};
+use crate::net::world::test_client::{SendFaults, TestClient};
 use crate::support::outcome::{Context, Result};
 
-/// The chance that the victim gets none of so many connections is one in a billion at five nodes.
+/// With five nodes, the chance that none of this many connections lands on the victim is one in a billion.
 const ATTEMPTS: u64 = 100;
-/// For each step without a fault, and for the answer of the successor.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for each fault-free step, and for the successor's response.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Repetitions that show that the victim did not answer: a guest's first one may only have waited for the strike.
-const UNANSWERED: u64 = 2;
+/// Retransmissions that show that the victim did not respond. The first may be caused by just waiting for the fault.
+const RETRANSMISSIONS_MIN: u64 = 2;
 
-/// What is under way.
+/// The exchange that is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Within {
+pub enum ExchangeKind {
     Auth,
     Rekey,
 }
 
-impl fmt::Display for Within {
+impl fmt::Display for ExchangeKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Within::Auth => "IKE_AUTH",
-            Within::Rekey => "a child rekey",
+            ExchangeKind::Auth => "IKE_AUTH",
+            ExchangeKind::Rekey => "a Child SA rekey",
         })
     }
 }
 
-/// What became of one of them.
+/// The outcome of an interrupted exchange.
 #[derive(Clone, Copy, Debug)]
-pub struct Caught {
-    pub within: Within,
+pub struct Interrupted {
+    pub exchange: ExchangeKind,
     pub answered: bool,
-    /// So often the request was repeated.
-    repeated: u64,
+    /// Number of retransmissions of the request.
+    retransmissions: u64,
 }
 
-impl Caught {
-    /// The victim was asked and did not answer, and its successor did.
-    pub fn by_takeover(&self) -> bool {
-        self.answered && self.repeated >= UNANSWERED
+impl Interrupted {
+    /// Returns whether the request went unanswered by the victim and was answered by its successor.
+    pub fn is_answered_by_successor(&self) -> bool {
+        self.answered && self.retransmissions >= RETRANSMISSIONS_MIN
     }
 
     #[cfg(test)]
-    pub fn made(within: Within, repeated: u64) -> Caught {
-        Caught { within, answered: true, repeated }
+    pub fn for_test(exchange: ExchangeKind, retransmissions: u64) -> Interrupted {
+        Interrupted { exchange, answered: true, retransmissions }
     }
 }
 
-/// Guests with their requests in their hands.
-pub struct Poised(Vec<Waiting>);
+/// Test clients that each hold back a request.
+pub struct PendingExchanges(Vec<Waiting>);
 
 struct Waiting {
     go: Sender<()>,
-    thread: JoinHandle<Result<Result<Caught>>>,
+    thread: JoinHandle<Result<Result<Interrupted>>>,
 }
 
-impl Poised {
-    /// Returns when the victim has them all.
-    pub fn before(cluster: &Cluster, victim: Edge) -> Result<Poised> {
+impl PendingExchanges {
+    /// Connects the test clients. Returns once the victim owns all of their SAs.
+    pub fn prepare(cluster: &Cluster, victim: Edge) -> Result<PendingExchanges> {
         let owned: Vec<bool> = cluster.placement()?.iter().map(|place| place.owner == Some(victim)).collect();
-        let mut poised = Vec::new();
-        for within in [Within::Auth, Within::Rekey] {
-            let (owned, (go, gone), (ready, waits)) = (owned.clone(), mpsc::channel(), mpsc::channel());
-            let thread = cluster.client.spawn(move || be_caught(within, &owned, &ready, &gone))?;
+        let mut pending = Vec::new();
+        for exchange in [ExchangeKind::Auth, ExchangeKind::Rekey] {
+            let (owned, (go, released), (ready, waits)) = (owned.clone(), mpsc::channel(), mpsc::channel());
+            let thread =
+                cluster.client.spawn(move || run_interrupted(exchange, &owned, &ready, &released))?;
             if waits.recv().is_err() {
-                let ended = thread.join().map_err(|_| "a guest panicked")??;
-                return Err(ended.err().unwrap_or_else(|| "a guest went too early".into()));
+                let ended = thread.join().map_err(|_| "a test client panicked")??;
+                return Err(ended.err().unwrap_or_else(|| "a test client exited early".into()));
             }
-            poised.push(Waiting { go, thread });
+            pending.push(Waiting { go, thread });
         }
-        Ok(Poised(poised))
+        Ok(PendingExchanges(pending))
     }
 
-    /// To be called when the fault has begun.
+    /// Sends the held requests. Call it once the fault is active.
     pub fn release(&self) -> Result {
-        self.0.iter().try_for_each(|waiting| waiting.go.send(()).context("a guest is gone"))
+        self.0.iter().try_for_each(|waiting| waiting.go.send(()).context("a test client has exited"))
     }
 
-    /// What became of them, once all works again.
-    pub fn end(self) -> Result<Vec<Caught>> {
-        let join = |waiting: Waiting| waiting.thread.join().map_err(|_| "a guest panicked")??;
+    /// Returns the outcomes. Call it after the fault is healed.
+    pub fn end(self) -> Result<Vec<Interrupted>> {
+        let join = |waiting: Waiting| waiting.thread.join().map_err(|_| "a test client panicked")??;
         self.0.into_iter().map(join).collect()
     }
 }
 
-fn be_caught(within: Within, owned: &[bool], ready: &Sender<()>, gone: &Receiver<()>) -> Result<Caught> {
-    let (mut guest, old) = with_the_victim(within, owned)?;
-    ready.send(()).context("nobody waits for a guest")?;
-    gone.recv().context("the fault did not come")?;
-    let before = guest.tally().repeated;
-    guest.release();
-    let answered = guest.until(PATIENCE, |guest| match old {
-        None => guest.client().is_up(),
-        Some(old) => guest.client().children().iter().all(|child| child.spi_in != old),
+fn run_interrupted(
+    exchange: ExchangeKind,
+    owned: &[bool],
+    ready: &Sender<()>,
+    released: &Receiver<()>,
+) -> Result<Interrupted> {
+    let (mut test_client, old) = connect_to_victim(exchange, owned)?;
+    ready.send(()).context("the round no longer waits for the test client")?;
+    released.recv().context("the fault was not injected")?;
+    let before = test_client.counters().retransmitted;
+    test_client.release();
+    let answered = test_client.run_until(TIMEOUT, |test_client| match old {
+        None => test_client.client().is_up(),
+        Some(old) => test_client.client().children().iter().all(|child| child.spi_in != old),
     })?;
-    let caught = Caught { within, answered, repeated: guest.tally().repeated - before };
-    ensure!(answered || within == Within::Auth, "{within} is not answered: {:?}", guest.client().ended());
-    leave(&mut guest)?;
-    Ok(caught)
+    let outcome =
+        Interrupted { exchange, answered, retransmissions: test_client.counters().retransmitted - before };
+    ensure!(
+        answered || exchange == ExchangeKind::Auth,
+        "{exchange} is not answered: {:?}",
+        test_client.client().ended()
+    );
+    leave(&mut test_client)?;
+    Ok(outcome)
 }
 
-/// A guest that holds a request, and the child that is to be replaced by it.
-fn with_the_victim(within: Within, owned: &[bool]) -> Result<(Guest, Option<ChildSpi>)> {
+/// Returns a test client at the victim that holds a request, and the Child SA that the request rekeys, if any.
+fn connect_to_victim(exchange: ExchangeKind, owned: &[bool]) -> Result<(TestClient, Option<ChildSpi>)> {
     for attempt in 0..ATTEMPTS {
-        let name = format!("{VISITOR}-{within:?}");
-        let mut guest = Guest::begin(&name, PSK, Manners::default(), SeededRng::new(attempt))?;
-        if within == Within::Auth {
-            guest.hold();
+        let name = format!("{TRANSIENT_PREFIX}-{exchange:?}");
+        let mut test_client =
+            TestClient::connect(&name, PSK, SendFaults::default(), SeededRng::new(attempt))?;
+        if exchange == ExchangeKind::Auth {
+            test_client.hold();
         }
-        let come = guest.until(PATIENCE, |guest| guest.holds_one() || guest.client().is_up())?;
-        ensure!(come, "a guest does not get in: {:?}", guest.client().ended());
-        let segment = guest.segment().context("the gateway has told no SPI")?;
-        let is_there = owned.get(usize::from(segment.0)).copied().unwrap_or(false);
-        let child = guest.client().children().first().map(|child| child.spi_in);
-        match (is_there, child) {
-            (true, None) => return Ok((guest, None)),
+        let connected = test_client.run_until(TIMEOUT, |test_client| {
+            test_client.has_held_message() || test_client.client().is_up()
+        })?;
+        ensure!(connected, "a test client cannot connect: {:?}", test_client.client().ended());
+        let segment = test_client.segment().context("the gateway sent no SPI")?;
+        let at_victim = owned.get(usize::from(segment.0)).copied().unwrap_or(false);
+        let child = test_client.client().children().first().map(|child| child.spi_in);
+        match (at_victim, child) {
+            (true, None) => return Ok((test_client, None)),
             (true, Some(child)) => {
-                guest.hold();
-                ensure!(guest.order(Order::RekeyChild(child)), "the child of a guest cannot be rekeyed");
-                return Ok((guest, Some(child)));
+                test_client.hold();
+                ensure!(
+                    test_client.command(ClientCommand::RekeyChild(child)),
+                    "the Child SA of a test client cannot be rekeyed"
+                );
+                return Ok((test_client, Some(child)));
             }
-            // A half-open one is forgotten by itself.
+            // A half-open SA expires on its own.
             (false, None) => {}
-            (false, Some(_)) => leave(&mut guest)?,
+            (false, Some(_)) => leave(&mut test_client)?,
         }
     }
-    Err(format!("none of {ATTEMPTS} guests came to the victim").into())
+    Err(format!("none of {ATTEMPTS} test clients landed on the victim").into())
 }
 
-/// Who has not come in just goes.
-fn leave(guest: &mut Guest) -> Result {
-    if guest.order(Order::Delete) {
-        guest.until(PATIENCE, |guest| guest.client().ended().is_some())?;
+/// Deletes the client's IKE SA, if it is established.
+fn leave(test_client: &mut TestClient) -> Result {
+    if test_client.command(ClientCommand::Delete) {
+        test_client.run_until(TIMEOUT, |test_client| test_client.client().ended().is_some())?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! What goes on all the time while things break: clients that come, rekey and go, administrators of every node, and witnesses who
-//! write down what each node says of itself.
+//! The continuous workload during faults: clients that connect, rekey and disconnect, an administrator per node, and
+//! observers that record each node's member list.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,37 +9,37 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{GRACE_US, REKEYER, VISITOR};
-use crate::checkers::history::{Member, Page};
+use super::{GRACE_US, REKEYER, TRANSIENT_PREFIX};
+use crate::checkers::history::{Member, MembersReport};
 use crate::checkers::i5_stays_deleted::Deleted;
 use crate::checkers::revisions::{Attempt, Outcome, Read};
 use crate::checkers::s23_rekeys::Rekey;
-use crate::fixtures::cluster::{Bridge, of_client, rekey};
+use crate::fixtures::cluster::{ClusterFixture, of_client, rekey};
 use crate::net::charon::{Charon, Connection};
 use crate::net::world::cluster::Cluster;
-use crate::net::world::pontoon::Tool;
+use crate::net::world::pontoon::CliHandle;
 use crate::support::now_us;
 use crate::support::outcome::{Context, Result};
 
-/// How long a client waits for a tunnel before it gives up and begins anew.
+/// Time that a client waits for a tunnel before it starts over.
 const CONNECT_WITHIN: Duration = Duration::from_secs(8);
-/// An administrator's attempts of which one is outdated.
+/// One in this many configuration attempts uses an outdated revision.
 const OUTDATED_EVERY: u64 = 5;
-/// The last exchange of a client that has done all that it wanted.
+/// Name of the last exchange in a client's complete cycle.
 pub const DELETE: &str = "delete";
 
-/// Clients that come and go.
+/// Number of clients that connect and disconnect repeatedly.
 const CLIENTS: usize = 2;
-const ADMINISTER_EVERY: Duration = Duration::from_millis(400);
-const REKEY_EVERY: Duration = Duration::from_millis(400);
-const WITNESS_EVERY: Duration = Duration::from_secs(1);
+const APPLY_INTERVAL: Duration = Duration::from_millis(400);
+const REKEY_INTERVAL: Duration = Duration::from_millis(400);
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How `pontoon` ends when what was asked for was done, and when it was refused (CONTRACT).
+/// Exit codes of `pontoon` for success and for a refusal (docs/commands.md).
 const DONE: Option<i32> = Some(0);
 const REFUSED: Option<i32> = Some(1);
 const CONFLICTS: [&str; 2] = ["in force, not", "the configuration is at revision"];
 
-/// An exchange that a client began.
+/// An exchange that a client initiated.
 #[derive(Clone, Debug)]
 pub struct Exchange {
     pub what: &'static str,
@@ -48,7 +48,7 @@ pub struct Exchange {
     pub done: bool,
 }
 
-/// What the load came to.
+/// The recorded operations of the workload.
 #[derive(Debug, Default)]
 pub struct History {
     exchanges: Mutex<Vec<Exchange>>,
@@ -56,7 +56,7 @@ pub struct History {
     deleted: Mutex<Vec<Deleted>>,
     attempts: Mutex<Vec<Attempt>>,
     reads: Mutex<Vec<Read>>,
-    pages: Mutex<Vec<Page>>,
+    pages: Mutex<Vec<MembersReport>>,
 }
 
 impl History {
@@ -64,12 +64,12 @@ impl History {
         lock(&self.exchanges).clone()
     }
 
-    /// Of the client that stays.
+    /// Returns the rekeys of the client that stays connected.
     pub fn rekeys(&self) -> Vec<Rekey> {
         lock(&self.rekeys).clone()
     }
 
-    /// Of the clients that went.
+    /// Returns the SAs of the clients that disconnected.
     pub fn deleted(&self) -> Vec<Deleted> {
         lock(&self.deleted).clone()
     }
@@ -82,8 +82,8 @@ impl History {
         lock(&self.reads).clone()
     }
 
-    /// In the order of time.
-    pub fn pages(&self) -> Vec<Page> {
+    /// Returns the observed member lists in time order.
+    pub fn pages(&self) -> Vec<MembersReport> {
         lock(&self.pages).clone()
     }
 
@@ -100,32 +100,32 @@ fn lock<T>(list: &Mutex<T>) -> MutexGuard<'_, T> {
     list.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Does it while clients come and go, one rekeys, and administrators and witnesses talk to all nodes.
-pub fn during<T>(
-    bridge: &mut Bridge,
+/// Runs `work` while the clients, the rekeying client, the administrators and the observers are active.
+pub fn run_with_workload<T>(
+    bridge: &mut ClusterFixture,
     toml: &str,
-    tools: &[Tool],
+    tools: &[CliHandle],
     history: &History,
     work: impl FnOnce(&mut Cluster, &Charon) -> Result<T>,
 ) -> Result<T> {
-    let ending = AtomicBool::new(false);
-    let Bridge { client: charon, cluster } = bridge;
+    let stop = AtomicBool::new(false);
+    let ClusterFixture { client: charon, cluster } = bridge;
     let charon = &*charon;
-    let stays = format!("{REKEYER}0");
+    let rekeyer_name = format!("{REKEYER}0");
     let (done, threads) = std::thread::scope(|scope| {
-        // Also when the work panics.
-        let _end = Ending(&ending);
-        let clients =
-            (0..CLIENTS).map(|number| client(scope, charon, format!("{VISITOR}{number}"), history, &ending));
-        let rekeyer = std::iter::once(rekeyer(scope, charon, &stays, history, &ending));
+        // Stops the threads even if `work` panics.
+        let _end = StopGuard(&stop);
+        let clients = (0..CLIENTS)
+            .map(|number| client(scope, charon, format!("{TRANSIENT_PREFIX}{number}"), history, &stop));
+        let rekeyer = std::iter::once(rekeyer(scope, charon, &rekeyer_name, history, &stop));
         let administrators = cluster.edges().zip(tools).map(|(edge, tool)| {
             let file = cluster.path(&edge.to_string()).join("chaos.toml");
-            administrator(scope, tool.clone(), toml, file, history, &ending)
+            administrator(scope, tool.clone(), toml, file, history, &stop)
         });
-        let witnesses = tools.iter().map(|tool| witness(scope, tool.clone(), history, &ending));
-        let threads: Vec<_> = clients.chain(rekeyer).chain(administrators).chain(witnesses).collect();
+        let observers = tools.iter().map(|tool| observer(scope, tool.clone(), history, &stop));
+        let threads: Vec<_> = clients.chain(rekeyer).chain(administrators).chain(observers).collect();
         let done = work(cluster, charon);
-        ending.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let join = |thread: ScopedJoinHandle<'_, Result>| {
             thread.join().unwrap_or_else(|_| Err("a thread of the load panicked".into()))
         };
@@ -136,26 +136,26 @@ pub fn during<T>(
     Ok(done)
 }
 
-/// Tells the load to end, whatever became of the rounds.
-struct Ending<'a>(&'a AtomicBool);
+/// Stops the workload when dropped.
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for Ending<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// A client that connects, rekeys both SAs and leaves, until it is told to end. What fails is begun anew.
+/// Spawns a client that connects, rekeys both SAs and disconnects until stopped. It starts over after a failure.
 fn client<'scope>(
     scope: &'scope Scope<'scope, '_>,
     charon: &'scope Charon,
     name: String,
     history: &'scope History,
-    ending: &'scope AtomicBool,
+    stop: &'scope AtomicBool,
 ) -> ScopedJoinHandle<'scope, Result> {
     scope.spawn(move || {
         charon.load(&Connection { vips: vec!["0.0.0.0"], ..Connection::client(&name) })?;
-        while !ending.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             let up = history.exchange("IKE_AUTH", || charon.initiate_within(&name, CONNECT_WITHIN))
                 && history.exchange("child rekey", || charon.rekey_child(&name))
                 && history.exchange("IKE rekey", || charon.rekey_ike(&name));
@@ -166,26 +166,26 @@ fn client<'scope>(
                     lock(&history.deleted).extend(had.map(|sa| Deleted { sa, at_us }));
                 }
             } else {
-                charon.forget(&name)?;
+                charon.force_terminate(&name)?;
             }
         }
-        charon.forget(&name)
+        charon.force_terminate(&name)
     })
 }
 
-/// A client that stays, and rekeys its child again and again under traffic.
+/// Spawns a client that stays connected and repeatedly rekeys its Child SA under traffic.
 fn rekeyer<'scope>(
     scope: &'scope Scope<'scope, '_>,
     charon: &'scope Charon,
     name: &'scope str,
     history: &'scope History,
-    ending: &'scope AtomicBool,
+    stop: &'scope AtomicBool,
 ) -> ScopedJoinHandle<'scope, Result> {
     scope.spawn(move || {
-        while !ending.load(Ordering::Relaxed) {
-            std::thread::sleep(REKEY_EVERY);
-            charon.only(name).context("a client that stays has lost its IKE SA")?;
-            // One that is not through in time goes on by itself, and the next one finds what it has led to.
+        while !stop.load(Ordering::Relaxed) {
+            std::thread::sleep(REKEY_INTERVAL);
+            charon.only_sa(name).context("the rekeying client lost its IKE SA")?;
+            // A rekey that times out continues in the background, and the next one starts from its result.
             if let Ok(rekey) = rekey(charon, name) {
                 lock(&history.rekeys).push(rekey);
             }
@@ -194,26 +194,26 @@ fn rekeyer<'scope>(
     })
 }
 
-/// An administrator of one node, who changes the configuration on condition of what he has seen last.
+/// Spawns an administrator of one node that applies configurations conditional on the revision that it last read.
 fn administrator<'scope>(
     scope: &'scope Scope<'scope, '_>,
-    tool: Tool,
+    tool: CliHandle,
     gateway_toml: &'scope str,
     file: PathBuf,
     history: &'scope History,
-    ending: &'scope AtomicBool,
+    stop: &'scope AtomicBool,
 ) -> ScopedJoinHandle<'scope, Result> {
     scope.spawn(move || {
         let mut number = 0;
-        while !ending.load(Ordering::Relaxed) {
-            std::thread::sleep(ADMINISTER_EVERY);
-            // A node that is down says nothing, and one that is cut off does not claim to know.
+        while !stop.load(Ordering::Relaxed) {
+            std::thread::sleep(APPLY_INTERVAL);
+            // A node that is down returns nothing, and a partitioned node marks its result as unconfirmed.
             let from_us = now_us();
-            if let Some((seen, confirmed)) = shown(&tool) {
+            if let Some((seen, confirmed)) = read_revision(&tool) {
                 let read = Read { by: tool.name.clone(), from_us, to_us: now_us(), revision: seen };
                 lock(&history.reads).extend(confirmed.then_some(read));
                 number += 1;
-                // Now and then on a condition that cannot be true any more.
+                // Occasionally use an outdated revision as the condition.
                 let after = if number % OUTDATED_EVERY == 0 { seen.saturating_sub(1) } else { seen };
                 let text = format!("{gateway_toml}\n# attempt {number} on {}\n", tool.name);
                 std::fs::write(&file, text).context(file.display())?;
@@ -225,18 +225,18 @@ fn administrator<'scope>(
     })
 }
 
-/// Who asks one node again and again for the members.
-fn witness<'scope>(
+/// Spawns an observer that polls one node's member list.
+fn observer<'scope>(
     scope: &'scope Scope<'scope, '_>,
-    tool: Tool,
+    tool: CliHandle,
     history: &'scope History,
-    ending: &'scope AtomicBool,
+    stop: &'scope AtomicBool,
 ) -> ScopedJoinHandle<'scope, Result> {
     scope.spawn(move || {
-        while !ending.load(Ordering::Relaxed) {
-            std::thread::sleep(WITNESS_EVERY);
+        while !stop.load(Ordering::Relaxed) {
+            std::thread::sleep(OBSERVE_INTERVAL);
             if let Some(members) = members(&tool) {
-                let page = Page { by: tool.name.clone(), at_us: now_us(), members };
+                let page = MembersReport { node: tool.name.clone(), at_us: now_us(), members };
                 lock(&history.pages).push(page);
             }
         }
@@ -244,9 +244,9 @@ fn witness<'scope>(
     })
 }
 
-fn members(tool: &Tool) -> Option<Vec<Member>> {
-    let told = tool.tell(&["-o", "json", "members"]).ok()?;
-    let document: Value = serde_json::from_str(&told.stdout).ok()?;
+fn members(tool: &CliHandle) -> Option<Vec<Member>> {
+    let output = tool.run(&["-o", "json", "members"]).ok()?;
+    let document: Value = serde_json::from_str(&output.stdout).ok()?;
     let member = |row: &Value| {
         Some(Member {
             name: row["name"].as_str()?.to_owned(),
@@ -259,31 +259,31 @@ fn members(tool: &Tool) -> Option<Vec<Member>> {
     document["members"].as_array()?.iter().map(member).collect()
 }
 
-/// The revision in force by the word of a node, which may be behind.
-pub fn in_force(tool: &Tool) -> Option<u64> {
-    shown(tool).map(|(revision, _)| revision)
+/// Returns the active revision according to one node, which may lag.
+pub fn active_revision(tool: &CliHandle) -> Option<u64> {
+    read_revision(tool).map(|(revision, _)| revision)
 }
 
-/// The same, and whether a majority has confirmed it.
-fn shown(tool: &Tool) -> Option<(u64, bool)> {
-    let told = tool.tell(&["-o", "json", "config", "show"]).ok()?;
-    let document: Value = serde_json::from_str(&told.stdout).ok()?;
+/// Returns the active revision and whether a majority has confirmed it.
+fn read_revision(tool: &CliHandle) -> Option<(u64, bool)> {
+    let output = tool.run(&["-o", "json", "config", "show"]).ok()?;
+    let document: Value = serde_json::from_str(&output.stdout).ok()?;
     document["current"]["revision"].as_u64().zip(document["confirmed"].as_bool())
 }
 
-fn attempt(tool: &Tool, file: &Path, after: u64) -> Result<Attempt> {
+fn attempt(tool: &CliHandle, file: &Path, after: u64) -> Result<Attempt> {
     let from_us = now_us();
     let condition = after.to_string();
     let file = file.to_string_lossy();
     let arguments = ["-o", "json", "config", "apply", &file, "--if-revision", &condition];
-    let told = tool.tell(&arguments)?;
-    let outcome = match told.code {
+    let output = tool.run(&arguments)?;
+    let outcome = match output.code {
         code if code == DONE => {
-            let document: Value = serde_json::from_str(&told.stdout).context(&told.stdout)?;
+            let document: Value = serde_json::from_str(&output.stdout).context(&output.stdout)?;
             Outcome::Done(document["revision"].as_u64().context("revision")?)
         }
-        // By this node, which saw another one in force, or by the log.
-        code if code == REFUSED && CONFLICTS.iter().any(|text| told.stderr.contains(text)) => {
+        // Refused either by this node, which saw another active revision, or by the state machine.
+        code if code == REFUSED && CONFLICTS.iter().any(|text| output.stderr.contains(text)) => {
             Outcome::Refused
         }
         _ => Outcome::Unknown,

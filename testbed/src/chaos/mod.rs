@@ -1,17 +1,17 @@
-//! `cargo chaos`: a cluster under load, its network and its nodes fail by a seed, and everything that was said and sent is
-//! judged.
+//! `cargo chaos`: injects a seeded sequence of network and node faults into a cluster under load, then checks all
+//! captured packets, logs and command results.
 //!
 //! ```text
-//!   five nodes on a rough fabric          what goes on all the time
-//!     8 tunnels, a datagram each 10 ms      clients that connect, rekey, leave; two that stay, and rekey
-//!                                           an administrator of each node; and one of the loads in `extra`
-//!   round     at rest ─> strike ─> hold: in its last second the majority serves ─> heal ─> converged within 5 s
-//!   end       I1 to I11 over every frame; who had no majority was silent; the revisions are those of one
-//!             register (S19); blocks and rekeys (S5, S23); what is `beyond`; final reads are equal on all nodes
+//!   five nodes on a lossy fabric          continuous workload
+//!     8 tunnels, a datagram each 10 ms      clients that connect, rekey and leave; two that stay and rekey
+//!                                           an administrator per node; one of the loads in `extra`
+//!   round     stable ─> inject ─> hold: the majority serves in the last second ─> heal ─> converged within 5 s
+//!   end       I1 to I11 over every frame; nodes without quorum stopped sending; revisions are linearizable (S19);
+//!             blocks and rekeys (S5, S23); `extra_checks`; final reads are equal on all nodes
 //! ```
 //!
-//! `nemesis` is what goes wrong, `load` what goes on, `caught` whom a fault meets in the middle of an exchange. A run that did
-//! not exercise what it is for is rejected, not passed: see `exercised`.
+//! `nemesis` defines the faults, `load` the workload, and `interrupted` the clients that a fault hits in the middle of
+//! an exchange. A run that did not exercise its faults is rejected, not passed: see `exercised`.
 
 mod checks;
 mod exercised;
@@ -31,163 +31,166 @@ use std::time::{Duration, Instant};
 
 use crypto::rng::{Rng, SeededRng};
 
-use crate::checkers::history::{Absence, Page};
+use crate::checkers::history::{Absence, MembersReport};
 use crate::ensure;
-use crate::fixtures::cluster::{Bridge, Proof, of_client};
+use crate::fixtures::cluster::{ClusterFixture, InvariantCheck, of_client};
 use crate::fixtures::single_node::{Gateway, IKE};
 use crate::fixtures::tunnels::Tunnels;
 use crate::net::charon::{Charon, Settings};
 use crate::net::client::IKE as GUESTS_IKE;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
-use crate::net::world::pontoon::Tool;
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, eventually, unauthenticated};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
+use crate::net::world::pontoon::CliHandle;
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{TestEnv, eventually, unauthenticated};
 use crate::support::outcome::{Context, Result, Stop};
 
 use crate::support::now_us;
-use checks::Ended;
 pub use checks::GRACE_US;
-use extra::Extra;
+use checks::RunRecord;
+use extra::ExtraLoad;
 pub use extra::Load;
-use interrupted::{Caught, Poised};
+use interrupted::{Interrupted, PendingExchanges};
 use load::History;
 pub use nemesis::Nemesis;
-use nemesis::{Roles, Strike};
+use nemesis::{Injection, Roles};
 
 const TUNNELS: usize = 8;
-const EVERY: Duration = Duration::from_millis(10);
-const HOLD: Duration = Duration::from_secs(4);
-const PATIENCE: Duration = Duration::from_secs(30);
-const FLOWING: usize = 10;
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+const FAULT_DURATION: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(30);
+const ALIVE_REPLIES: usize = 10;
 
-/// In this last part of a fault the majority that it leaves must serve every tunnel again.
-const SERVING: Duration = Duration::from_secs(1);
+/// Final part of a fault, during which the remaining majority must serve every tunnel.
+const SERVING_WINDOW: Duration = Duration::from_secs(1);
 
-/// How soon after the end of a fault everything must be as it was.
+/// Time allowed for the cluster to converge after a fault is healed.
 const CONVERGED_WITHIN: Duration = Duration::from_secs(5);
-/// Where that takes a join, which fetches the whole log, only the tunnels must be served so soon.
+/// The limit when healing includes a join, which fetches the whole log. Tunnels must still be served within
+/// `CONVERGED_WITHIN`.
 const JOINED_WITHIN: Duration = Duration::from_secs(20);
 
-/// What the clients are called that come and go, or have other SAs in the end than at the beginning.
-const VISITOR: &str = "visitor";
-/// Who stays and rekeys.
+/// Name prefix of the clients whose SAs change during a run, because they reconnect or rekey.
+const TRANSIENT_PREFIX: &str = "visitor";
+/// Name prefix of the client that stays connected and rekeys.
 const REKEYER: &str = "visitor-rekeying";
 
-/// What is to go wrong, in order.
+/// The faults of a run, in order.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub nodes: usize,
     pub seed: u64,
-    pub strikes: Vec<Nemesis>,
+    pub faults: Vec<Nemesis>,
     pub load: Load,
 }
 
 impl Plan {
-    /// So many rounds: each kind once before any comes again, in an order that the seed says.
-    pub fn drawn(nodes: usize, seed: u64, rounds: usize, among: &[Nemesis]) -> Plan {
+    /// Draws `rounds` faults from `among` in an order set by the seed. Each kind occurs once before any repeats.
+    pub fn from_seed(nodes: usize, seed: u64, rounds: usize, among: &[Nemesis]) -> Plan {
         let mut rng = SeededRng::new(seed);
-        let mut strikes = Vec::new();
+        let mut faults = Vec::new();
         let mut left: Vec<Nemesis> = Vec::new();
-        while strikes.len() < rounds && !among.is_empty() {
+        while faults.len() < rounds && !among.is_empty() {
             if left.is_empty() {
                 left = among.to_vec();
             }
-            strikes.push(left.swap_remove(rng.u32() as usize % left.len()));
+            faults.push(left.swap_remove(rng.u32() as usize % left.len()));
         }
-        Plan { nodes, seed, strikes, load: Load::of_seed(seed) }
+        Plan { nodes, seed, faults, load: Load::of_seed(seed) }
     }
 
-    /// What of it this machine can do. The rest is left out by name; a plan of which nothing is left is skipped.
-    fn possible(&self, bed: &Bed) -> Result<Plan> {
-        let mut strikes = Vec::new();
+    /// Returns the plan without the faults that this machine cannot inject, noting each. Skips the run if none remain.
+    fn supported(&self, env: &TestEnv) -> Result<Plan> {
+        let mut faults = Vec::new();
         let mut why = Ok(());
-        for &nemesis in &self.strikes {
+        for &nemesis in &self.faults {
             match nemesis.require(self.nodes) {
-                Ok(()) => strikes.push(nemesis),
+                Ok(()) => faults.push(nemesis),
                 Err(stop) => {
-                    bed.note(format_args!("SKIPPED {}: {stop}", nemesis.word()));
+                    env.note(format_args!("SKIPPED {}: {stop}", nemesis.name()));
                     why = Err(stop);
                 }
             }
         }
-        if strikes.is_empty() {
+        if faults.is_empty() {
             why?;
         }
-        Ok(Plan { strikes, ..self.clone() })
+        Ok(Plan { faults, ..self.clone() })
     }
 }
 
-/// One round, as it went.
+/// The result of one round.
 #[derive(Debug)]
 struct Round {
-    strike: Strike,
+    strike: Injection,
     healed_us: u64,
-    /// The longest time without an answer, of any tunnel.
-    silence: Duration,
+    /// The longest outage of any tunnel.
+    outage: Duration,
     converged: Duration,
-    /// An exchange of a client was under way when it struck.
-    within: Option<&'static str>,
-    /// What became of those who were in the hands of the victim.
-    caught: Vec<Caught>,
-    /// Frames that were cut off.
+    /// A client exchange that was in progress when the fault was injected.
+    during_exchange: Option<&'static str>,
+    /// Outcomes of the exchanges that were interrupted at the victim.
+    interrupted: Vec<Interrupted>,
+    /// Frames dropped on cut paths.
     cut: u64,
 }
 
-/// Runs a plan. An error also when it has not exercised what it is for.
-pub fn run(bed: &Bed, plan: &Plan) -> Result {
-    let plan = &plan.possible(bed)?;
-    bed.note(format_args!("seed {}, load {}", plan.seed, plan.load.word()));
+/// Runs a plan. Also fails if the run did not exercise its faults.
+pub fn run(env: &TestEnv, plan: &Plan) -> Result {
+    let plan = &plan.supported(env)?;
+    env.note(format_args!("seed {}, load {}", plan.seed, plan.load.name()));
     let ike = vec![IKE.to_owned(), GUESTS_IKE.to_owned()];
     let gateway = Gateway { ike, ..Gateway::default() };
-    let own_clocks = plan.strikes.iter().any(|nemesis| nemesis.turns_clocks());
-    let (nodes, rough, build) = (plan.nodes, Some(plan.seed), plan.load.build());
-    let shape = Shape { nodes, rough, own_clocks, build, ..Shape::unhurried() };
+    let own_clocks = plan.faults.iter().any(|nemesis| nemesis.skews_clocks());
+    let (nodes, impairment_seed, build) = (plan.nodes, Some(plan.seed), plan.load.build());
+    let shape = ClusterSpec { nodes, impairment_seed, own_clocks, build, ..ClusterSpec::relaxed() };
     let settings = Settings { log_keys: true, ..Settings::default() };
-    let mut bridge = Bridge::loaded(bed, shape, &gateway, &settings)?;
+    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
     let tunnels = Tunnels::connect(&bridge.client, TUNNELS)?;
-    let mut visits = vec![unauthenticated::visit(&bridge.cluster)?];
-    let extra = Extra::begin(plan.load, &bridge, tunnels.addresses(), plan.seed)?;
-    let told = of_client(&bridge.client)?;
+    let mut visits = vec![unauthenticated::send_burst(&bridge.cluster)?];
+    let extra = ExtraLoad::start(plan.load, &bridge, tunnels.addresses(), plan.seed)?;
+    let reported = of_client(&bridge.client)?;
     let rekeying = Tunnels::named(&bridge.client, REKEYER, 1)?;
-    let proof = Proof::begin(&bridge, Extent::Heads)?;
-    let pulse = |&from: &IpAddr| Pulse::start(&bridge.cluster.client, from, EVERY);
-    let pulses: Vec<Pulse> = tunnels.addresses().iter().map(pulse).collect::<Result<_>>()?;
-    let under_rekeys: Vec<Pulse> = rekeying.addresses().iter().map(pulse).collect::<Result<_>>()?;
-    let tools: Vec<Tool> = bridge.cluster.edges().map(|edge| bridge.cluster.node(edge).tool()).collect();
-    let crossing = rekey_collision::begin(&bridge.cluster, tools.clone())?;
-    let (history, first) = (History::default(), load::in_force(&tools[0]).context("no configuration")?);
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let probe = |&from: &IpAddr| EchoProbe::start(&bridge.cluster.client, from, PROBE_INTERVAL);
+    let probes: Vec<EchoProbe> = tunnels.addresses().iter().map(probe).collect::<Result<_>>()?;
+    let under_rekeys: Vec<EchoProbe> = rekeying.addresses().iter().map(probe).collect::<Result<_>>()?;
+    let tools: Vec<CliHandle> =
+        bridge.cluster.edges().map(|edge| bridge.cluster.node(edge).cli_handle()).collect();
+    let crossing = rekey_collision::start(&bridge.cluster, tools.clone())?;
+    let (history, first) =
+        (History::default(), load::active_revision(&tools[0]).context("no configuration")?);
     let toml = gateway.toml();
-    let rounds = load::during(&mut bridge, &toml, &tools, &history, |cluster, client| {
-        all_rounds(cluster, client, plan, &pulses, &history, &extra)
+    let rounds = load::run_with_workload(&mut bridge, &toml, &tools, &history, |cluster, client| {
+        all_rounds(cluster, client, plan, &probes, &history, &extra)
     })?;
-    let crossings = crossing.end()?.concat();
+    let collisions = crossing.end()?.concat();
     let extra = extra.end(&bridge)?;
-    drop((pulses, under_rekeys));
+    drop((probes, under_rekeys));
     for round in &rounds {
-        bed.note(format_args!("{round}"));
+        env.note(format_args!("{round}"));
     }
-    bed.note(format_args!("{}", bridge.cluster.fabric.damage()));
-    bed.note(extra);
+    env.note(format_args!("{}", bridge.cluster.fabric.fault_counts()));
+    env.note(extra);
     let last = final_reads(&tools)?;
-    visits.push(unauthenticated::visit(&bridge.cluster)?);
-    let ended = Ended { plan, rounds, history, crossings, visits, told, first, last };
-    ended.judge(bed, &bridge, proof)
+    visits.push(unauthenticated::send_burst(&bridge.cluster)?);
+    let ended = RunRecord { plan, rounds, history, collisions, visits, initial_sas: reported, first, last };
+    ended.check(env, &bridge, proof)
 }
 
 fn all_rounds(
     cluster: &mut Cluster,
     client: &Charon,
     plan: &Plan,
-    pulses: &[Pulse],
+    probes: &[EchoProbe],
     history: &History,
-    extra: &Extra,
+    extra: &ExtraLoad,
 ) -> Result<Vec<Round>> {
     let mut rng = SeededRng::new(plan.seed);
     let mut rounds = Vec::new();
-    for (number, &nemesis) in plan.strikes.iter().enumerate() {
-        let what = || format!("round {}, {}", number + 1, nemesis.word());
-        let ended = round(cluster, client, nemesis, (pulses, history, extra), &mut rng);
+    for (number, &nemesis) in plan.faults.iter().enumerate() {
+        let what = || format!("round {}, {}", number + 1, nemesis.name());
+        let ended = round(cluster, client, nemesis, (probes, history, extra), &mut rng);
         rounds.push(ended.map_err(|stop| match stop {
             Stop::Failed(why) => Stop::Failed(format!("{}: {why}", what())),
             skipped => skipped,
@@ -200,128 +203,138 @@ fn round(
     cluster: &mut Cluster,
     client: &Charon,
     nemesis: Nemesis,
-    (pulses, history, extra): (&[Pulse], &History, &Extra),
+    (probes, history, extra): (&[EchoProbe], &History, &ExtraLoad),
     rng: &mut dyn Rng,
 ) -> Result<Round> {
     cluster.wait_balanced()?;
-    cluster.wait_still()?;
-    all_flow(pulses, Instant::now(), PATIENCE)?;
-    let damage = cluster.fabric.damage();
-    let (roles, poised) = poise(cluster, client, nemesis)?;
-    let mut strike = Strike::begin(nemesis, cluster, roles, rng)?;
-    poised.iter().try_for_each(Poised::release)?;
-    extra.moves_by(cluster.present().first().map(|edge| cluster.node(*edge).tool()));
-    std::thread::sleep(HOLD);
+    cluster.wait_no_moves()?;
+    wait_all_alive(probes, Instant::now(), TIMEOUT)?;
+    let damage = cluster.fabric.fault_counts();
+    let (roles, pending) = prepare_round(cluster, client, nemesis)?;
+    let mut strike = Injection::start(nemesis, cluster, roles, rng)?;
+    pending.iter().try_for_each(PendingExchanges::release)?;
+    extra.set_move_node(cluster.present().first().map(|edge| cluster.node(*edge).cli_handle()));
+    std::thread::sleep(FAULT_DURATION);
     if nemesis.leaves_majority() {
-        all_flow(pulses, Instant::now() - SERVING, Duration::ZERO).context("while the fault lasts")?;
+        wait_all_alive(probes, Instant::now() - SERVING_WINDOW, Duration::ZERO)
+            .context("during the fault")?;
     }
-    let cut = cluster.fabric.damage().cut - damage.cut;
-    extra.moves_by(None);
+    let cut = cluster.fabric.fault_counts().cut - damage.cut;
+    extra.set_move_node(None);
     let (healed, healed_us) = (Instant::now(), now_us());
     strike.end(cluster)?;
-    all_flow(pulses, healed, PATIENCE)?;
-    let silence = pulses.iter().map(|pulse| pulse.longest_silence(strike.begun)).max().unwrap_or_default();
-    let served = pulses.iter().filter_map(|pulse| pulse.next_answer(healed)).max().unwrap_or_default();
+    wait_all_alive(probes, healed, TIMEOUT)?;
+    let outage = probes.iter().map(|probe| probe.longest_silence(strike.started)).max().unwrap_or_default();
+    let served = probes.iter().filter_map(|probe| probe.next_reply(healed)).max().unwrap_or_default();
     ensure!(
         served <= CONVERGED_WITHIN,
-        "a tunnel was served only {} ms after it was healed",
+        "a tunnel took {} ms to recover after the fault was healed",
         served.as_millis()
     );
     cluster.wait_ready()?;
     cluster.wait_served()?;
     let converged = healed.elapsed();
-    let within = history.exchanges().iter().find_map(|exchange| {
-        (exchange.from_us < strike.begun_us && strike.begun_us < exchange.to_us).then_some(exchange.what)
+    let during_exchange = history.exchanges().iter().find_map(|exchange| {
+        (exchange.from_us < strike.started_us && strike.started_us < exchange.to_us).then_some(exchange.what)
     });
     let limit = if nemesis.joins() { JOINED_WITHIN } else { CONVERGED_WITHIN };
-    ensure!(converged <= limit, "converged only {} ms after it was healed", converged.as_millis());
-    let caught = poised.map_or(Ok(Vec::new()), Poised::end)?;
-    Ok(Round { strike, healed_us, silence, converged, within, caught, cut })
+    ensure!(converged <= limit, "convergence took {} ms after the fault was healed", converged.as_millis());
+    let interrupted = pending.map_or(Ok(Vec::new()), PendingExchanges::end)?;
+    Ok(Round { strike, healed_us, outage, converged, during_exchange, interrupted, cut })
 }
 
-/// Who is who, and guests in the hands of the victim. They take seconds to get there: who leads may have changed by then.
-fn poise(cluster: &Cluster, client: &Charon, nemesis: Nemesis) -> Result<(Roles, Option<Poised>)> {
+/// Determines the roles and sets up pending exchanges at the victim. That takes seconds, so it retries if the roles
+/// change.
+fn prepare_round(
+    cluster: &Cluster,
+    client: &Charon,
+    nemesis: Nemesis,
+) -> Result<(Roles, Option<PendingExchanges>)> {
     let roles = || -> Result<Roles> {
-        Ok(Roles { leader: cluster.leader()?, owner: cluster.owner_of(&client.only("client0")?)? })
+        Ok(Roles { leader: cluster.leader()?, owner: cluster.owner_of(&client.only_sa("client0")?)? })
     };
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let before = roles()?;
-        let poised = nemesis.victim(before).map(|victim| Poised::before(cluster, victim)).transpose()?;
+        let pending =
+            nemesis.victim(before).map(|victim| PendingExchanges::prepare(cluster, victim)).transpose()?;
         let now = roles()?;
         if now != before {
-            if let Some(poised) = poised {
-                poised.release()?;
-                poised.end()?;
+            if let Some(pending) = pending {
+                pending.release()?;
+                pending.end()?;
             }
             return Err(format!("{before:?} became {now:?}").into());
         }
-        Ok((now, poised))
+        Ok((now, pending))
     })
 }
 
-fn all_flow(pulses: &[Pulse], since: Instant, patience: Duration) -> Result {
-    for (number, pulse) in pulses.iter().enumerate() {
-        pulse.wait_for(since, FLOWING, patience).context(format!("tunnel {number}"))?;
+fn wait_all_alive(probes: &[EchoProbe], since: Instant, timeout: Duration) -> Result {
+    for (number, probe) in probes.iter().enumerate() {
+        probe.wait_for(since, ALIVE_REPLIES, timeout).context(format!("tunnel {number}"))?;
     }
     Ok(())
 }
 
-/// All nodes tell the same revision in the end, which is given.
-fn final_reads(tools: &[Tool]) -> Result<u64> {
+/// Waits until all nodes report the same revision, and returns it.
+fn final_reads(tools: &[CliHandle]) -> Result<u64> {
     eventually(CONVERGED_WITHIN, || {
-        let told: Vec<_> = tools.iter().map(load::in_force).collect();
-        ensure!(told.windows(2).all(|pair| pair[0] == pair[1]), "the nodes tell of revisions {told:?}");
-        told.first().copied().flatten().context("no node tells a revision")
+        let reported: Vec<_> = tools.iter().map(load::active_revision).collect();
+        ensure!(
+            reported.windows(2).all(|pair| pair[0] == pair[1]),
+            "the nodes report revisions {reported:?}"
+        );
+        reported.first().copied().flatten().context("no node reports a revision")
     })
 }
 
 impl Round {
-    /// From the fault until all was well again.
+    /// Returns the interval from injection to convergence.
     fn during_us(&self) -> std::ops::Range<u64> {
-        self.strike.begun_us..self.healed_us + self.converged.as_micros() as u64
+        self.strike.started_us..self.healed_us + self.converged.as_micros() as u64
     }
 
-    /// Whether `page` is from a node that was restored and rebooted, and may not have learned its term again yet.
-    fn has_forgotten(&self, page: &Page) -> bool {
+    /// Returns whether `page` is from a node that was restored and rebooted, and may not have relearned its term yet.
+    fn may_have_lost_term(&self, page: &MembersReport) -> bool {
         self.strike.nemesis == Nemesis::RestoredRebooted
-            && self.strike.struck.iter().any(|edge| edge.to_string() == page.by)
+            && self.strike.down.iter().any(|edge| edge.to_string() == page.node)
             && self.during_us().contains(&page.at_us)
     }
 
-    /// Who began anew in it, and so may have known less than before until all was well.
+    /// Returns the nodes that restarted or rejoined in this round, whose state may have regressed until convergence.
     fn absences(&self) -> Vec<Absence> {
-        let began_anew = self.strike.nemesis.restarts() || self.strike.nemesis.joins();
+        let restarted = self.strike.nemesis.restarts() || self.strike.nemesis.joins();
         let absence = |edge: &Edge| Absence {
             node: edge.to_string(),
             from_us: self.during_us().start,
             to_us: self.during_us().end,
         };
-        self.strike.struck.iter().filter(|_| began_anew).map(absence).collect()
+        self.strike.down.iter().filter(|_| restarted).map(absence).collect()
     }
 }
 
 impl std::fmt::Display for Round {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Round { strike, silence, converged, within, caught, .. } = self;
-        // Where the leader is hit, an election comes before the takeover.
+        let Round { strike, outage, converged, during_exchange, interrupted, .. } = self;
+        // Mark the leader: if it is hit, an election precedes the takeover.
         let name =
             |edge: &Edge| format!("{}{edge}", if *edge == strike.roles.leader { "leader " } else { "" });
         let names = |edges: &[Edge]| edges.iter().map(name).collect::<Vec<_>>().join(", ");
-        let whom = match (strike.silent.as_slice(), strike.struck.as_slice()) {
+        let targets = match (strike.isolated.as_slice(), strike.down.as_slice()) {
             ([], []) => String::new(),
             (silent, []) => format!(" ({})", names(silent)),
             (_, struck) => format!(" ({})", names(struck)),
         };
         write!(
             f,
-            "{}{whom}: {} ms without an answer at most, converged {} ms after the end",
-            strike.nemesis.word(),
-            silence.as_millis(),
+            "{}{targets}: longest outage {} ms, converged {} ms after healing",
+            strike.nemesis.name(),
+            outage.as_millis(),
             converged.as_millis()
         )?;
-        within.map_or(Ok(()), |what| write!(f, "; within {what}"))?;
-        let mut went_on = caught.iter().filter(|caught| caught.by_takeover());
-        went_on.try_for_each(|caught| write!(f, "; {} went on elsewhere", caught.within))
+        during_exchange.map_or(Ok(()), |what| write!(f, "; during {what}"))?;
+        let mut resumed = interrupted.iter().filter(|interrupted| interrupted.is_answered_by_successor());
+        resumed.try_for_each(|interrupted| write!(f, "; {} resumed on another node", interrupted.exchange))
     }
 }
 
@@ -330,8 +343,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_says_what_goes_wrong_and_every_kind_comes() {
-        let plan = |seed| Plan::drawn(5, seed, 2 * Nemesis::ALL.len(), &Nemesis::ALL).strikes;
+    fn plan_is_deterministic_and_covers_every_fault() {
+        let plan = |seed| Plan::from_seed(5, seed, 2 * Nemesis::ALL.len(), &Nemesis::ALL).faults;
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1), plan(2));
         for half in plan(3).chunks(Nemesis::ALL.len()) {
@@ -339,6 +352,6 @@ mod tests {
             half.sort();
             assert_eq!(half, Nemesis::ALL);
         }
-        assert!(Plan::drawn(5, 1, 3, &[]).strikes.is_empty());
+        assert!(Plan::from_seed(5, 1, 3, &[]).faults.is_empty());
     }
 }

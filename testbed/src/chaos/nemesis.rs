@@ -1,26 +1,26 @@
-//! What goes wrong, and how it is put right.
+//! The faults of a chaos run, and how each is healed.
 //!
 //! ```text
-//!   halves            1 2 | 3 4 5        which two, the seed says
-//!   majority-ring     1-2-3-4-5-1        each sees a majority, no two the same
-//!   bridge            1 2 - 3 - 4 5      one node sees all
-//!   mute, one-way     the leader is heard by nobody; hears nobody
-//!   deaf              the leader hears no datagram, but its connections work
-//!   leader, owner     alone on the link network; the clients still reach it
-//!   killed, stopped   kill -9 of one or two; SIGSTOP, and on it goes
-//!   wiped, gone       its disk is lost, or it leaves; a new member takes its place
-//!   restored          a minority is killed and starts on an older copy of its disk
+//!   halves            1 2 | 3 4 5        the seed picks the minority
+//!   majority-ring     1-2-3-4-5-1        each node reaches a different majority
+//!   bridge            1 2 - 3 - 4 5      only one node reaches all others
+//!   mute, one-way     the leader cannot send; the leader cannot receive
+//!   deaf              the leader receives no datagrams, but its connections work
+//!   leader, owner     isolated on the cluster network; the clients still reach it
+//!   killed, stopped   kill -9 of one or two nodes; SIGSTOP, then SIGCONT
+//!   wiped, gone       a node loses its disk, or leaves; a new member replaces it
+//!   restored          a minority is killed and restarts on an older copy of its disk
 //!   restored-rebooted the same, and its high-water marks are lost
 //!   restored-majority the same for a majority without the leader, and without a reboot
-//!   starved           as many busy loops as nodes, which keep the switch from its work, too
-//!   rough, slow       frames lost, twice, corrupted, out of order; late, and not too many: on all ways
-//!   disk-slow         each flush of the leader's log takes a quarter of a second
-//!   disk-failing      a flush fails: the node must end by itself
-//!   disk-full         the same where it finds no room
-//!   clocks            hours ahead and hours behind, each on two nodes, and back
-//!   combined          one killed, one alone, one with a slow disk, one with another time of day, on a bad network
-//!   everything        one leaves; then, starved on a bad network, one is wiped, one killed, one stopped, and one is alone
-//!                     with a slow disk and another time of day, which leaves no majority
+//!   starved           one busy loop per node, which also slows the switch
+//!   rough, slow       on all paths: loss, duplication, corruption, reordering; delay and a rate limit
+//!   disk-slow         each flush of the leader's log takes 250 ms
+//!   disk-failing      a flush fails: the node must exit
+//!   disk-full         the same with a full disk
+//!   clocks            clocks set hours ahead on two nodes and hours behind on two, then reset
+//!   combined          one killed, one isolated, one with a slow disk, one with a skewed clock, on a bad network
+//!   everything        one leaves; then, starved on a bad network, one is wiped, one killed, one stopped, and one is
+//!                     isolated with a slow disk and a skewed clock, which leaves no majority
 //! ```
 
 use std::sync::Arc;
@@ -33,29 +33,30 @@ use crypto::rng::Rng;
 use super::restored::Restore;
 use crate::net::world::clock;
 use crate::net::world::cluster::{Cluster, Edge};
-use crate::net::world::disk::{Strain, Trouble};
-use crate::net::world::switch::Way;
+use crate::net::world::disk::{DiskFault, DiskFaultGuard};
+use crate::net::world::switch::Impairment;
 use crate::support::outcome::{Context, Result, Stop};
 use crate::support::{exec, now_us};
 
-/// A network that does everything wrong, a little.
-const BAD: Way = Way {
+/// A path with a low rate of every kind of damage.
+const LOSSY_PATH: Impairment = Impairment {
     cut: false,
     cut_datagrams: false,
     lost: 0.02,
-    doubled: 0.02,
+    duplicated: 0.02,
     corrupted: 0.005,
     delay: Duration::ZERO,
     jitter: Duration::from_millis(3),
     rate: None,
 };
 
-const SLOW_DISK: Trouble = Trouble::Slow(Duration::from_millis(250));
+const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(250));
 
-const NODES_FOR_SEVERAL: usize = 5;
+const COMPOUND_NODES_MIN: usize = 5;
 
-/// The faults of `everything` are up to so far apart: each meets the cluster while it deals with the one before.
-const APART_MS: u32 = 800;
+/// Maximum delay between the faults of `everything`, so that each hits while the cluster is still handling the previous
+/// one.
+const STAGGER_MS_MAX: u32 = 800;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,7 +115,7 @@ impl Nemesis {
         Nemesis::RestoredMajority,
     ];
 
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Nemesis::Halves => "halves",
             Nemesis::MajorityRing => "majority-ring",
@@ -143,8 +144,8 @@ impl Nemesis {
         }
     }
 
-    /// Whether ways between nodes are cut.
-    pub fn cuts(self) -> bool {
+    /// Returns whether it cuts paths between nodes.
+    pub fn cuts_paths(self) -> bool {
         matches!(
             self,
             Nemesis::Halves
@@ -159,59 +160,59 @@ impl Nemesis {
         )
     }
 
-    /// Whether it is several faults at once.
-    fn is_several(self) -> bool {
+    /// Returns whether it combines several faults.
+    fn is_compound(self) -> bool {
         matches!(self, Nemesis::Combined | Nemesis::Everything)
     }
 
-    /// Whether a majority is left that can serve while it lasts.
+    /// Returns whether a majority can keep serving during the fault.
     pub fn leaves_majority(self) -> bool {
         !matches!(self, Nemesis::Everything | Nemesis::RestoredMajority)
     }
 
-    /// Skips by name where this machine lacks what it is done with, or a cluster of so many nodes its victims.
+    /// Returns a skip with the reason if this machine lacks a required tool or the cluster has too few nodes.
     pub fn require(self, nodes: usize) -> Result {
-        if self.is_several() && nodes < NODES_FOR_SEVERAL {
-            return Err(Stop::Skipped(format!("it takes {NODES_FOR_SEVERAL} nodes")));
+        if self.is_compound() && nodes < COMPOUND_NODES_MIN {
+            return Err(Stop::Skipped(format!("requires {COMPOUND_NODES_MIN} nodes")));
         }
-        if self.is_several() || matches!(self, Nemesis::DiskSlow | Nemesis::DiskFailing | Nemesis::DiskFull) {
+        if self.is_compound() || matches!(self, Nemesis::DiskSlow | Nemesis::DiskFailing | Nemesis::DiskFull)
+        {
             exec::require("strace")?;
         }
-        if self.turns_clocks() {
+        if self.skews_clocks() {
             clock::require()?;
         }
         Ok(())
     }
 
-    /// Whether it turns clocks.
-    pub fn turns_clocks(self) -> bool {
-        self.is_several() || self == Nemesis::Clocks
+    pub fn skews_clocks(self) -> bool {
+        self.is_compound() || self == Nemesis::Clocks
     }
 
-    /// Whether a process ends in it and begins again on its data.
+    /// Returns whether a process exits and restarts on its data.
     pub fn restarts(self) -> bool {
-        self.is_several()
+        self.is_compound()
             || self.restores()
             || matches!(self, Nemesis::Killed | Nemesis::DiskFailing | Nemesis::DiskFull)
     }
 
-    /// Whether disks go back to older copies.
+    /// Returns whether disks are restored to older copies.
     pub fn restores(self) -> bool {
         matches!(self, Nemesis::Restored | Nemesis::RestoredRebooted | Nemesis::RestoredMajority)
     }
 
-    /// Whether somebody is sure to lose segments by it.
-    pub fn takes(self) -> bool {
-        let cuts_off = self.cuts() && !matches!(self, Nemesis::MajorityRing | Nemesis::Bridge);
+    /// Returns whether some node is certain to lose segments.
+    pub fn causes_takeover(self) -> bool {
+        let cuts_off = self.cuts_paths() && !matches!(self, Nemesis::MajorityRing | Nemesis::Bridge);
         cuts_off || self.restarts() || matches!(self, Nemesis::Stopped | Nemesis::Wiped)
     }
 
-    /// Whether the leader must lose the lead.
-    pub fn deposes(self) -> bool {
+    /// Returns whether the leader must lose leadership.
+    pub fn deposes_leader(self) -> bool {
         matches!(self, Nemesis::Mute | Nemesis::OneWay | Nemesis::Deaf | Nemesis::LeaderAlone)
     }
 
-    /// Who is chosen before it begins, and can commit nothing from its first moment on.
+    /// Returns the target if it is known in advance and cannot commit from the start of the fault.
     pub fn victim(self, roles: Roles) -> Option<Edge> {
         match self {
             Nemesis::Mute | Nemesis::OneWay | Nemesis::LeaderAlone => Some(roles.leader),
@@ -220,55 +221,60 @@ impl Nemesis {
         }
     }
 
-    /// Whether a node joins before all is as it was.
+    /// Returns whether healing includes a join.
     pub fn joins(self) -> bool {
         matches!(self, Nemesis::Wiped | Nemesis::Gone | Nemesis::Everything)
     }
 
-    /// Whether somebody may be held up between his last look at the clock and his last write.
+    /// Returns whether a process may be suspended between its last clock check and its last write.
     pub fn stops_processes(self) -> bool {
         self.restores() || matches!(self, Nemesis::Stopped | Nemesis::Starved | Nemesis::Everything)
     }
 }
 
-/// Who was who when it began.
+/// The roles of the nodes when a fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Roles {
     pub leader: Edge,
-    /// Of the tunnel that the owner's faults are about.
+    /// Owner of the tunnel that the owner faults target.
     pub owner: Edge,
 }
 
-/// A fault under way.
+/// An injected fault.
 #[derive(Debug)]
-pub struct Strike {
+pub struct Injection {
     pub nemesis: Nemesis,
     pub roles: Roles,
-    pub begun: Instant,
+    pub started: Instant,
     /// Microseconds since 1970.
-    pub begun_us: u64,
-    /// Who has no majority, and must fall silent.
-    pub silent: Vec<Edge>,
-    /// Who is gone or held up.
-    pub struck: Vec<Edge>,
+    pub started_us: u64,
+    /// Nodes without quorum, which must stop sending.
+    pub isolated: Vec<Edge>,
+    /// Nodes that are down or suspended.
+    pub down: Vec<Edge>,
     restore: Restore,
-    starving: Option<Starving>,
-    strain: Option<Strain>,
+    starving: Option<CpuHog>,
+    strain: Option<DiskFaultGuard>,
 }
 
-impl Strike {
-    pub fn begin(nemesis: Nemesis, cluster: &mut Cluster, roles: Roles, rng: &mut dyn Rng) -> Result<Strike> {
+impl Injection {
+    pub fn start(
+        nemesis: Nemesis,
+        cluster: &mut Cluster,
+        roles: Roles,
+        rng: &mut dyn Rng,
+    ) -> Result<Injection> {
         let all = shuffled(cluster.edges().collect(), rng);
-        let (mut silent, mut struck, mut starving, mut strain) = (Vec::new(), Vec::new(), None, None);
+        let (mut isolated, mut down, mut starving, mut strain) = (Vec::new(), Vec::new(), None, None);
         let restore = Restore::prepare(nemesis, cluster, &all, roles.owner)?;
-        let (begun, begun_us) = (Instant::now(), now_us());
+        let (started, started_us) = (Instant::now(), now_us());
         match nemesis {
             Nemesis::Halves => {
-                silent = all[..(all.len() - 1) / 2].to_vec();
-                cluster.sever(&apart(&all, &silent), &silent)?;
+                isolated = all[..(all.len() - 1) / 2].to_vec();
+                cluster.sever(&apart(&all, &isolated), &isolated)?;
             }
             Nemesis::MajorityRing => {
-                // A node, and as many on each side of it as make a majority.
+                // Each node reaches just enough neighbours on both sides to form a majority.
                 let reach = (all.len() / 2).div_ceil(2);
                 let near = |one: usize, other: usize| {
                     let steps = one.abs_diff(other);
@@ -278,7 +284,7 @@ impl Strike {
             }
             Nemesis::Bridge => {
                 let middle = all.len() / 2;
-                let side = |place: usize| place.cmp(&middle);
+                let side = |index: usize| index.cmp(&middle);
                 let apart = |one, other| one != middle && other != middle && side(one) != side(other);
                 cluster.sever(&pairs(&all, apart), &[])?;
             }
@@ -286,119 +292,120 @@ impl Strike {
                 let deaf = nemesis == Nemesis::OneWay;
                 let others = all.iter().filter(|edge| **edge != roles.leader);
                 let way = |&other: &Edge| if deaf { (other, roles.leader) } else { (roles.leader, other) };
-                silent = vec![roles.leader];
-                cluster.sever(&others.map(way).collect::<Vec<_>>(), &silent)?;
+                isolated = vec![roles.leader];
+                cluster.sever(&others.map(way).collect::<Vec<_>>(), &isolated)?;
             }
             Nemesis::Deaf => {
-                silent = vec![roles.leader];
-                cluster.deafen(roles.leader)?;
+                isolated = vec![roles.leader];
+                cluster.drop_datagrams_to(roles.leader)?;
             }
             Nemesis::LeaderAlone | Nemesis::OwnerAlone => {
                 let alone = if nemesis == Nemesis::LeaderAlone { roles.leader } else { roles.owner };
-                silent = vec![alone];
-                cluster.sever(&apart(&all, &silent), &silent)?;
+                isolated = vec![alone];
+                cluster.sever(&apart(&all, &isolated), &isolated)?;
             }
             Nemesis::Killed => {
-                // Two of five, the owner often among them.
+                // Up to a minority of the nodes, often including the owner.
                 let most = (all.len() - 1) / 2;
-                struck = all[..1 + rng.u32() as usize % most].to_vec();
-                if rng.u32().is_multiple_of(2) && !struck.contains(&roles.owner) {
-                    struck[0] = roles.owner;
+                down = all[..1 + rng.u32() as usize % most].to_vec();
+                if rng.u32().is_multiple_of(2) && !down.contains(&roles.owner) {
+                    down[0] = roles.owner;
                 }
-                for &edge in &struck {
+                for &edge in &down {
                     cluster.kill(edge)?;
                 }
             }
             Nemesis::Stopped => {
-                struck = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { all[0] }];
-                cluster.pause(struck[0])?;
+                down = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { all[0] }];
+                cluster.pause(down[0])?;
             }
             Nemesis::Wiped => {
-                struck = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { all[0] }];
-                cluster.wipe(struck[0])?;
+                down = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { all[0] }];
+                cluster.wipe(down[0])?;
             }
             Nemesis::Gone => {
-                struck = vec![if rng.u32().is_multiple_of(2) { roles.leader } else { all[0] }];
-                cluster.leave(struck[0])?;
+                down = vec![if rng.u32().is_multiple_of(2) { roles.leader } else { all[0] }];
+                cluster.leave(down[0])?;
             }
             Nemesis::Restored | Nemesis::RestoredRebooted | Nemesis::RestoredMajority => {
-                struck = restore.edges();
-                struck.iter().try_for_each(|&edge| cluster.kill(edge))?;
+                down = restore.edges();
+                down.iter().try_for_each(|&edge| cluster.kill(edge))?;
             }
-            Nemesis::Starved => starving = Some(Starving::begin(all.len())?),
-            Nemesis::Rough => cluster.roughen(BAD)?,
-            Nemesis::Slow => cluster.roughen(Way {
+            Nemesis::Starved => starving = Some(CpuHog::start(all.len())?),
+            Nemesis::Rough => cluster.impair(LOSSY_PATH)?,
+            Nemesis::Slow => cluster.impair(Impairment {
                 delay: Duration::from_millis(5),
                 rate: Some(1_000_000),
-                ..Way::default()
+                ..Impairment::default()
             })?,
-            Nemesis::DiskSlow => strain = Some(cluster.strain_disk(roles.leader, SLOW_DISK)?),
+            Nemesis::DiskSlow => strain = Some(cluster.inject_disk_fault(roles.leader, SLOW_DISK)?),
             Nemesis::DiskFailing | Nemesis::DiskFull => {
-                struck = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { roles.leader }];
-                let trouble = if nemesis == Nemesis::DiskFailing { Trouble::Fails } else { Trouble::Full };
-                let strain = cluster.strain_disk(struck[0], trouble)?;
-                cluster.wait_end(struck[0])?;
+                down = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { roles.leader }];
+                let trouble =
+                    if nemesis == Nemesis::DiskFailing { DiskFault::Fails } else { DiskFault::Full };
+                let strain = cluster.inject_disk_fault(down[0], trouble)?;
+                cluster.wait_failure_exit(down[0])?;
                 strain.end()?;
             }
             Nemesis::Clocks => {
                 for (edge, hours) in all.iter().zip([2, 1, -1, -2]) {
-                    cluster.turn_clock(*edge, hours)?;
+                    cluster.set_clock_offset(*edge, hours)?;
                 }
             }
             Nemesis::Combined => {
-                let [killed, alone, slow, astray] = [0, 1, 2, 3].map(|place| all[place]);
-                (struck, silent) = (vec![killed], vec![alone]);
-                cluster.turn_clock(astray, 1)?;
-                strain = Some(cluster.strain_disk(slow, SLOW_DISK)?);
-                cluster.roughen(BAD)?;
-                cluster.sever(&apart(&all, &silent), &silent)?;
+                let [killed, alone, slow, skewed] = [0, 1, 2, 3].map(|index| all[index]);
+                (down, isolated) = (vec![killed], vec![alone]);
+                cluster.set_clock_offset(skewed, 1)?;
+                strain = Some(cluster.inject_disk_fault(slow, SLOW_DISK)?);
+                cluster.impair(LOSSY_PATH)?;
+                cluster.sever(&apart(&all, &isolated), &isolated)?;
                 cluster.kill(killed)?;
             }
             Nemesis::Everything => {
-                let [gone, wiped, killed, stopped, alone] = [0, 1, 2, 3, 4].map(|place| all[place]);
-                struck = vec![gone, wiped, killed, stopped];
+                let [gone, wiped, killed, stopped, alone] = [0, 1, 2, 3, 4].map(|index| all[index]);
+                down = vec![gone, wiped, killed, stopped];
                 cluster.leave(gone)?;
-                cluster.turn_clock(alone, 1)?;
-                strain = Some(cluster.strain_disk(alone, SLOW_DISK)?);
-                cluster.roughen(BAD)?;
-                starving = Some(Starving::begin(all.len())?);
-                let mut a_moment =
-                    || std::thread::sleep(Duration::from_millis((rng.u32() % APART_MS).into()));
+                cluster.set_clock_offset(alone, 1)?;
+                strain = Some(cluster.inject_disk_fault(alone, SLOW_DISK)?);
+                cluster.impair(LOSSY_PATH)?;
+                starving = Some(CpuHog::start(all.len())?);
+                let mut random_pause =
+                    || std::thread::sleep(Duration::from_millis((rng.u32() % STAGGER_MS_MAX).into()));
                 cluster.wipe(wiped)?;
-                a_moment();
+                random_pause();
                 cluster.kill(killed)?;
-                a_moment();
+                random_pause();
                 cluster.pause(stopped)?;
                 cluster.sever(&apart(&all, &[alone]), &[])?;
             }
         }
-        Ok(Strike { nemesis, roles, begun, begun_us, silent, struck, restore, starving, strain })
+        Ok(Injection { nemesis, roles, started, started_us, isolated, down, restore, starving, strain })
     }
 
-    /// Everything works again; returns when it is put right, not when the cluster is.
+    /// Removes the fault. Does not wait for the cluster to converge.
     pub fn end(&mut self, cluster: &mut Cluster) -> Result {
         self.starving = None;
-        self.strain.take().map_or(Ok(()), Strain::end)?;
-        if self.nemesis.turns_clocks() {
-            cluster.edges().try_for_each(|edge| cluster.turn_clock(edge, 0))?;
+        self.strain.take().map_or(Ok(()), DiskFaultGuard::end)?;
+        if self.nemesis.skews_clocks() {
+            cluster.edges().try_for_each(|edge| cluster.set_clock_offset(edge, 0))?;
         }
         match self.nemesis {
             Nemesis::Killed | Nemesis::DiskFailing | Nemesis::DiskFull => {
-                self.struck.iter().try_for_each(|&edge| cluster.restart(edge))
+                self.down.iter().try_for_each(|&edge| cluster.restart(edge))
             }
-            Nemesis::Stopped => self.struck.iter().try_for_each(|&edge| cluster.resume(edge)),
-            Nemesis::Wiped => self.struck.iter().try_for_each(|&edge| cluster.replace(edge)),
-            Nemesis::Gone => self.struck.iter().try_for_each(|&edge| cluster.join(edge)),
+            Nemesis::Stopped => self.down.iter().try_for_each(|&edge| cluster.resume(edge)),
+            Nemesis::Wiped => self.down.iter().try_for_each(|&edge| cluster.replace(edge)),
+            Nemesis::Gone => self.down.iter().try_for_each(|&edge| cluster.join(edge)),
             Nemesis::Restored | Nemesis::RestoredRebooted | Nemesis::RestoredMajority => {
                 self.restore.finish(cluster)
             }
             Nemesis::Starved => Ok(()),
             Nemesis::Combined => {
                 cluster.heal()?;
-                self.struck.iter().try_for_each(|&edge| cluster.restart(edge))
+                self.down.iter().try_for_each(|&edge| cluster.restart(edge))
             }
             Nemesis::Everything => {
-                let [gone, wiped, killed, stopped] = [0, 1, 2, 3].map(|place| self.struck[place]);
+                let [gone, wiped, killed, stopped] = [0, 1, 2, 3].map(|index| self.down[index]);
                 cluster.fabric.heal()?;
                 cluster.resume(stopped)?;
                 cluster.restart(killed)?;
@@ -410,64 +417,64 @@ impl Strike {
         }
     }
 
-    /// One that is over, and has hit the leader.
+    /// Returns a finished injection that hit the leader.
     #[cfg(test)]
-    pub fn made(nemesis: Nemesis, leader: Edge, begun_us: u64) -> Strike {
-        let (roles, silent) = (Roles { leader, owner: leader }, vec![leader]);
-        let (begun, struck) = (Instant::now(), Vec::new());
-        Strike {
+    pub fn for_test(nemesis: Nemesis, leader: Edge, started_us: u64) -> Injection {
+        let (roles, isolated) = (Roles { leader, owner: leader }, vec![leader]);
+        let (started, down) = (Instant::now(), Vec::new());
+        Injection {
             nemesis,
             roles,
-            begun,
-            begun_us,
-            silent,
-            struck,
+            started,
+            started_us,
+            isolated,
+            down,
             restore: Restore::default(),
             starving: None,
             strain: None,
         }
     }
 
-    /// Whether a node was cut off, gone or held up.
-    pub fn hit(&self, edge: Edge) -> bool {
-        self.silent.contains(&edge) || self.struck.contains(&edge)
+    /// Returns whether a node was isolated, down or suspended.
+    pub fn affects(&self, edge: Edge) -> bool {
+        self.isolated.contains(&edge) || self.down.contains(&edge)
     }
 }
 
-/// The ways between nodes whose places fulfil this; it must hold in both directions.
+/// Returns the directed paths between nodes whose indexes satisfy `apart`, which must be symmetric.
 fn pairs(all: &[Edge], apart: impl Fn(usize, usize) -> bool) -> Vec<(Edge, Edge)> {
-    let places = 0..all.len();
-    let both = places.clone().flat_map(|one| places.clone().map(move |other| (one, other)));
+    let indexes = 0..all.len();
+    let both = indexes.clone().flat_map(|one| indexes.clone().map(move |other| (one, other)));
     both.filter(|&(one, other)| one != other && apart(one, other))
         .map(|(one, other)| (all[one], all[other]))
         .collect()
 }
 
-/// The ways between an island and the others.
+/// Returns the paths between `island` and the other nodes, in both directions.
 fn apart(all: &[Edge], island: &[Edge]) -> Vec<(Edge, Edge)> {
-    let on = |place: usize| island.contains(&all[place]);
+    let on = |index: usize| island.contains(&all[index]);
     pairs(all, |one, other| on(one) != on(other))
 }
 
 fn shuffled(mut all: Vec<Edge>, rng: &mut dyn Rng) -> Vec<Edge> {
-    for place in (1..all.len()).rev() {
-        all.swap(place, rng.u32() as usize % (place + 1));
+    for index in (1..all.len()).rev() {
+        all.swap(index, rng.u32() as usize % (index + 1));
     }
     all
 }
 
-/// Threads that do nothing, as fast as they can.
+/// Busy-looping threads that starve the nodes of CPU until dropped.
 #[derive(Debug)]
-struct Starving {
-    ending: Arc<AtomicBool>,
+struct CpuHog {
+    stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Starving {
-    fn begin(count: usize) -> Result<Starving> {
-        let ending = Arc::new(AtomicBool::new(false));
+impl CpuHog {
+    fn start(count: usize) -> Result<CpuHog> {
+        let stop = Arc::new(AtomicBool::new(false));
         let busy = |_| {
-            let seen = ending.clone();
+            let seen = stop.clone();
             std::thread::Builder::new().name("busy".into()).spawn(move || {
                 while !seen.load(Ordering::Relaxed) {
                     std::hint::spin_loop();
@@ -475,13 +482,13 @@ impl Starving {
             })
         };
         let threads = (0..count).map(busy).collect::<std::io::Result<_>>().context("thread")?;
-        Ok(Starving { ending, threads })
+        Ok(CpuHog { stop, threads })
     }
 }
 
-impl Drop for Starving {
+impl Drop for CpuHog {
     fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -498,23 +505,26 @@ mod tests {
         (1..=count).map(|number| Edge::named(&format!("edge-{number}")).unwrap()).collect()
     }
 
-    fn heard(all: &[Edge], severed: &[(Edge, Edge)], by: Edge) -> usize {
+    fn reachable(all: &[Edge], severed: &[(Edge, Edge)], by: Edge) -> usize {
         all.iter().filter(|other| **other == by || !severed.contains(&(**other, by))).count()
     }
 
     #[test]
-    fn shapes_are_what_they_are_called() {
+    fn partitions_have_expected_connectivity() {
         let all = edges(5);
         let halves = apart(&all, &all[..2]);
         assert_eq!(halves.len(), 2 * 2 * 3);
-        assert_eq!(all.iter().map(|&edge| heard(&all, &halves, edge)).collect::<Vec<_>>(), [2, 2, 3, 3, 3]);
+        assert_eq!(
+            all.iter().map(|&edge| reachable(&all, &halves, edge)).collect::<Vec<_>>(),
+            [2, 2, 3, 3, 3]
+        );
         let near = |one: usize, other: usize| [1, 4].contains(&one.abs_diff(other));
         let ring = pairs(&all, |one, other| !near(one, other));
-        assert!(all.iter().all(|&edge| heard(&all, &ring, edge) == 3), "each sees a majority");
+        assert!(all.iter().all(|&edge| reachable(&all, &ring, edge) == 3), "each sees a majority");
     }
 
     #[test]
-    fn a_seed_says_who() {
+    fn shuffle_is_a_seeded_permutation() {
         let all = edges(7);
         let of = |seed| shuffled(all.clone(), &mut SeededRng::new(seed));
         assert_eq!(of(1), of(1));

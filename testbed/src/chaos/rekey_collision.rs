@@ -1,7 +1,7 @@
-//! Rekeys of one child that both sides begin at once (RFC 7296, 2.8.1), again and again while things break, for S23.
+//! Repeated simultaneous rekeys of one Child SA by both sides (RFC 7296, 2.8.1) while faults are injected, for S23.
 //!
 //! ```text
-//!   guest     its own request, held back      its answer, held back   both leave ─> one of two new children goes again
+//!   client    its own request, held back    its response, held back   both are sent ─> one of two new SAs is deleted
 //!   gateway              `pontoon rekey`: its request ─┘
 //! ```
 
@@ -9,88 +9,92 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crypto::rng::SeededRng;
-use ipsec::client::Order;
+use ipsec::client::ClientCommand;
 use serde_json::Value;
 
-use super::work::Work;
+use super::work::Workers;
 use crate::checkers::s23_rekeys::Rekey;
 use crate::ensure;
 use crate::net::world::cluster::Cluster;
-use crate::net::world::pontoon::{PSK, Tool};
-use crate::net::world::test_client::{Guest, Manners};
+use crate::net::world::pontoon::{CliHandle, PSK};
+use crate::net::world::test_client::{SendFaults, TestClient};
 use crate::support::now_us;
 use crate::support::outcome::{Context, Result};
 
-/// Who connects only for this, and stays.
+/// Name of the test client, which stays connected and only rekeys.
 pub const NAME: &str = "visitor-crossing";
 
-const EVERY: Duration = Duration::from_millis(500);
-/// In this time the gateway's own request is there, or it does not come.
-const ASKED_WITHIN: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(20);
+const REKEY_INTERVAL: Duration = Duration::from_millis(500);
+/// Time to wait for the gateway's rekey request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Goes on until it is ended, and gives the rekeys that have crossed. The last child stays at the gateway, for all nodes to
-/// tell of.
-pub fn begin(cluster: &Cluster, tools: Vec<Tool>) -> Result<Work<Vec<Rekey>>> {
-    Work::new().and(&cluster.client, move |ending| rekey_until(ending, &tools))
+/// Starts a worker that rekeys until it is stopped and returns the rekeys that collided. The last Child SA stays at the
+/// gateway, so that all nodes can report it.
+pub fn start(cluster: &Cluster, tools: Vec<CliHandle>) -> Result<Workers<Vec<Rekey>>> {
+    Workers::new().spawn(&cluster.client, move |stop| rekey_until(stop, &tools))
 }
 
-fn rekey_until(ending: &AtomicBool, tools: &[Tool]) -> Result<Vec<Rekey>> {
-    let mut guest = Guest::begin(NAME, PSK, Manners::default(), SeededRng::new(23))?;
-    let come = guest.until(PATIENCE, |guest| guest.client().is_up())?;
-    ensure!(come, "{NAME} does not get in: {:?}", guest.client().ended());
+fn rekey_until(stop: &AtomicBool, tools: &[CliHandle]) -> Result<Vec<Rekey>> {
+    let mut test_client = TestClient::connect(NAME, PSK, SendFaults::default(), SeededRng::new(23))?;
+    let connected = test_client.run_until(TIMEOUT, |test_client| test_client.client().is_up())?;
+    ensure!(connected, "{NAME} cannot connect: {:?}", test_client.client().ended());
     let mut rekeys = Vec::new();
-    while !ending.load(Ordering::Relaxed) {
-        guest.until(EVERY, |_| false)?;
-        ensure!(guest.client().ended().is_none(), "{NAME} has lost its IKE SA: {:?}", guest.client().ended());
-        rekeys.extend(rekey(&mut guest, tools)?);
+    while !stop.load(Ordering::Relaxed) {
+        test_client.run_until(REKEY_INTERVAL, |_| false)?;
+        ensure!(
+            test_client.client().ended().is_none(),
+            "{NAME} has lost its IKE SA: {:?}",
+            test_client.client().ended()
+        );
+        rekeys.extend(rekey(&mut test_client, tools)?);
     }
-    // Our answer to the gateway's last delete may have been lost, and somebody must be there when it asks again. A child that
-    // stays all the same is for S23 to find.
-    guest.until(PATIENCE, |_| tools.iter().all(|tool| children_at(tool) == Some(1)))?;
+    // The response to the gateway's last delete may have been lost, so keep answering retransmissions. S23 reports any
+    // redundant Child SA that remains.
+    test_client.run_until(TIMEOUT, |_| tools.iter().all(|tool| children_at(tool) == Some(1)))?;
     Ok(rekeys)
 }
 
-/// How many children the guest has, by the word of a node.
-fn children_at(tool: &Tool) -> Option<usize> {
-    let told = tool.tell(&["-o", "json", "sas", "--peer", NAME]).ok()?;
-    let document: Value = serde_json::from_str(&told.stdout).ok()?;
+/// Returns the number of Child SAs that a node reports for the test client.
+fn children_at(tool: &CliHandle) -> Option<usize> {
+    let output = tool.run(&["-o", "json", "sas", "--peer", NAME]).ok()?;
+    let document: Value = serde_json::from_str(&output.stdout).ok()?;
     document["sas"][0]["children"].as_array().map(Vec::len)
 }
 
-/// `None` when the gateway did not ask: nobody was there to be told.
-fn rekey(guest: &mut Guest, tools: &[Tool]) -> Result<Option<Rekey>> {
-    let old = guest.client().children().first().context("no child is left")?;
+/// Provokes one collision. Returns `None` if the gateway sent no request because no node could execute the command.
+fn rekey(test_client: &mut TestClient, tools: &[CliHandle]) -> Result<Option<Rekey>> {
+    let old = test_client.client().children().first().context("no Child SA is left")?;
     let (old, theirs) = (old.spi_in, old.spi_out);
-    guest.hold();
-    if !guest.order(Order::RekeyChild(old)) {
-        // The gateway may still wait for the answer that made this child.
-        guest.release();
+    test_client.hold();
+    if !test_client.command(ClientCommand::RekeyChild(old)) {
+        // The gateway may still be waiting for the response that created this Child SA.
+        test_client.release();
         return Ok(None);
     }
     let theirs = theirs.to_string();
-    let asks = |tool: &Tool| {
-        tool.tell(&["--timeout", "1s", "rekey", &theirs]).is_ok_and(|told| told.code == Some(0))
+    let starts_rekey = |tool: &CliHandle| {
+        tool.run(&["--timeout", "1s", "rekey", &theirs]).is_ok_and(|output| output.code == Some(0))
     };
-    let crossed =
-        tools.iter().any(asks) && guest.until(ASKED_WITHIN, |guest| guest.client().children().len() > 1)?;
-    let made = spis(guest);
-    guest.release();
-    let through = guest.until(PATIENCE, |guest| match guest.client().children() {
+    let collided = tools.iter().any(starts_rekey)
+        && test_client.run_until(REQUEST_TIMEOUT, |test_client| test_client.client().children().len() > 1)?;
+    let made = spis(test_client);
+    test_client.release();
+    let completed = test_client.run_until(TIMEOUT, |test_client| match test_client.client().children() {
         [child] => child.spi_in != old,
         _ => false,
     })?;
-    ensure!(through, "{PATIENCE:?} after a rekey {NAME} has {:08x?}, and had {old}", spis(guest));
-    // A delete of the gateway may be on its way.
-    guest.until(ASKED_WITHIN / 4, |_| false)?;
-    // So may the answer to our own request: the child that it brings is one too many until we have deleted it.
-    guest.until(PATIENCE, |guest| guest.client().children().len() == 1)?;
-    let left = spis(guest);
+    ensure!(completed, "{TIMEOUT:?} after a rekey {NAME} has {:08x?}, and had {old}", spis(test_client));
+    // A delete from the gateway may be in flight.
+    test_client.run_until(REQUEST_TIMEOUT / 4, |_| false)?;
+    // So may the response to the client's own request, whose Child SA is redundant until the client deletes it.
+    test_client.run_until(TIMEOUT, |test_client| test_client.client().children().len() == 1)?;
+    let left = spis(test_client);
     let gone = made.into_iter().filter(|spi| !left.contains(spi)).collect();
-    Ok(crossed.then(|| Rekey { whose: NAME.into(), gone, left, at_us: now_us() }))
+    Ok(collided.then(|| Rekey { client: NAME.into(), gone, left, at_us: now_us() }))
 }
 
-/// Those that packets of the gateway carry.
-fn spis(guest: &Guest) -> Vec<u32> {
-    guest.client().children().iter().map(|child| child.spi_in.0).collect()
+/// Returns the client's inbound SPIs.
+fn spis(test_client: &TestClient) -> Vec<u32> {
+    test_client.client().children().iter().map(|child| child.spi_in.0).collect()
 }

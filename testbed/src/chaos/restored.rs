@@ -3,7 +3,7 @@
 //! These faults leave a running node with every committed entry. None may cause a discontinuity, so every checker applies
 //! unchanged. Restores that lose entries are left to the simulation and to scenarios of their own.
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use super::nemesis::Nemesis;
 use crate::ensure;
 use crate::net::world::cluster::restore::Backup;
@@ -14,7 +14,7 @@ use crate::support::outcome::{Context, Result};
 /// Entries that every node has applied beyond its snapshot before the restore.
 const ENTRIES_LOST_MIN: u64 = 20;
 
-/// The backups to put back when the fault ends.
+/// The backups to restore when the fault ends.
 #[derive(Debug, Default)]
 pub struct Restore {
     backups: Vec<Backup>,
@@ -35,7 +35,7 @@ impl Restore {
         let mut backups: Vec<Backup> = shuffled.iter().map(snapshot).collect::<Result<_>>()?;
         for &edge in shuffled {
             let target = applied(cluster, edge)? + ENTRIES_LOST_MIN;
-            eventually(PATIENCE, || {
+            eventually(TIMEOUT, || {
                 ensure!(applied(cluster, edge)? >= target, "{edge} has not applied entry {target}");
                 Ok(())
             })?;
@@ -55,7 +55,7 @@ impl Restore {
         self.backups.iter().map(|backup| backup.edge).collect()
     }
 
-    /// Puts the backups back on the killed nodes, and starts them.
+    /// Restores the backups on the killed nodes, and starts them.
     pub fn finish(&self, cluster: &mut Cluster) -> Result {
         self.backups.iter().try_for_each(|backup| cluster.restore(backup))?;
         if self.reboot {

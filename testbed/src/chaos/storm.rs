@@ -1,101 +1,102 @@
-//! A guest that connects, rekeys both SAs, goes and comes again without a pause, over a way that loses its messages and brings
-//! some twice. Every request must be answered as if it had come once.
+//! A test client that continuously connects, rekeys both SAs and disconnects, over a path that loses and duplicates its
+//! messages. Every request must be handled as if it had arrived once.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crypto::rng::SeededRng;
-use ipsec::client::Order;
+use ipsec::client::ClientCommand;
 
-use super::VISITOR;
+use super::TRANSIENT_PREFIX;
 use crate::net::world::pontoon::PSK;
-use crate::net::world::test_client::{Guest, Manners, Tally};
+use crate::net::world::test_client::{SendCounters, SendFaults, TestClient};
 use crate::support::outcome::{Context, Result};
 
-const MANNERS: Manners = Manners { lost: 10, doubled: 25 };
+const IMPAIRMENT: SendFaults = SendFaults { lost: 10, duplicated: 25 };
 
-/// Who gets no answer for so long begins anew, as clients do.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// Time without a response after which the client starts over, as real clients do.
+const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Guests share the processors with the nodes: more than so many rounds in a second is a benchmark, and no test of faults.
-const ROUND_EVERY: Duration = Duration::from_millis(250);
+/// Pause between rounds. The clients share the CPUs with the nodes, so a higher rate would measure load, not faults.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Rounds that make a storm.
+/// Minimum number of completed rounds for a valid storm.
 const ROUNDS_MIN: u64 = 10;
 
-/// What guests have done.
+/// Counters of the storm's clients.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Stormed {
-    /// From IKE_SA_INIT to the answer of the Delete.
+pub struct StormStats {
+    /// Completed rounds, from IKE_SA_INIT to the Delete response.
     rounds: u64,
     given_up: u64,
-    messages: Tally,
+    messages: SendCounters,
 }
 
-impl Stormed {
-    pub fn and(self, other: Stormed) -> Stormed {
+impl StormStats {
+    pub fn merge(self, other: StormStats) -> StormStats {
         let (one, two) = (self.messages, other.messages);
-        Stormed {
+        StormStats {
             rounds: self.rounds + other.rounds,
             given_up: self.given_up + other.given_up,
-            messages: Tally {
+            messages: SendCounters {
                 sent: one.sent + two.sent,
                 lost: one.lost + two.lost,
-                doubled: one.doubled + two.doubled,
-                repeated: one.repeated + two.repeated,
+                duplicated: one.duplicated + two.duplicated,
+                retransmitted: one.retransmitted + two.retransmitted,
             },
         }
     }
 
-    /// Whether it was what it is called.
-    pub fn is_one(&self) -> bool {
-        let Tally { lost, doubled, repeated, .. } = self.messages;
-        self.rounds >= ROUNDS_MIN && lost > 0 && doubled > 0 && repeated > 0
+    /// Returns whether the storm completed enough rounds and saw loss, duplication and retransmission.
+    pub fn is_sufficient(&self) -> bool {
+        let SendCounters { lost, duplicated, retransmitted, .. } = self.messages;
+        self.rounds >= ROUNDS_MIN && lost > 0 && duplicated > 0 && retransmitted > 0
     }
 }
 
-impl fmt::Display for Stormed {
+impl fmt::Display for StormStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Tally { sent, lost, doubled, repeated } = self.messages;
+        let SendCounters { sent, lost, duplicated, retransmitted } = self.messages;
         write!(
             f,
-            "{} rounds of guests, {} given up; {sent} messages, {lost} lost, {doubled} twice, {repeated} repeated",
+            "{} client rounds, {} timed out; {sent} messages, {lost} lost, {duplicated} duplicated, \
+             {retransmitted} retransmitted",
             self.rounds, self.given_up
         )
     }
 }
 
-/// Goes round and round until it is told to end.
-pub fn guest(number: u64, mut dice: SeededRng, ending: &AtomicBool) -> Result<Stormed> {
-    let mut all = Stormed::default();
-    while !ending.load(Ordering::Relaxed) {
-        let name = format!("{VISITOR}-storm{number}");
-        let mut guest = Guest::begin(&name, PSK, MANNERS, SeededRng::from_rng(&mut dice))?;
-        let through = round(&mut guest)?;
-        let messages = guest.tally();
-        all = all.and(Stormed { rounds: through.into(), given_up: (!through).into(), messages });
-        std::thread::sleep(ROUND_EVERY);
+/// Runs rounds until stopped.
+pub fn run_client(number: u64, mut rng: SeededRng, stop: &AtomicBool) -> Result<StormStats> {
+    let mut all = StormStats::default();
+    while !stop.load(Ordering::Relaxed) {
+        let name = format!("{TRANSIENT_PREFIX}-storm{number}");
+        let mut guest = TestClient::connect(&name, PSK, IMPAIRMENT, SeededRng::from_rng(&mut rng))?;
+        let completed = round(&mut guest)?;
+        let messages = guest.counters();
+        all = all.merge(StormStats { rounds: completed.into(), given_up: (!completed).into(), messages });
+        std::thread::sleep(ROUND_INTERVAL);
     }
     Ok(all)
 }
 
-/// False when an answer did not come in time.
-fn round(guest: &mut Guest) -> Result<bool> {
-    if !guest.until(PATIENCE, |guest| guest.client().is_up())? {
+/// Runs one round. Returns false if a response timed out.
+fn round(guest: &mut TestClient) -> Result<bool> {
+    if !guest.run_until(TIMEOUT, |guest| guest.client().is_up())? {
         return Ok(false);
     }
-    let child = guest.client().children().first().context("a client that is up has a child")?.spi_in;
-    guest.order(Order::RekeyChild(child));
-    if !guest.until(PATIENCE, |guest| guest.client().children().iter().all(|it| it.spi_in != child))? {
+    let child = guest.client().children().first().context("an established client has a Child SA")?.spi_in;
+    guest.command(ClientCommand::RekeyChild(child));
+    if !guest.run_until(TIMEOUT, |guest| guest.client().children().iter().all(|it| it.spi_in != child))? {
         return Ok(false);
     }
-    let ike = guest.client().ike_keys().next().context("a client that is up has an IKE SA")?.0;
-    guest.order(Order::RekeyIke);
-    // Until the old one is deleted, too: else the gateway keeps it for a while.
-    if !guest.until(PATIENCE, |guest| guest.client().ike_keys().all(|(spi, ..)| spi != ike))? {
+    let ike = guest.client().ike_keys().next().context("an established client has an IKE SA")?.0;
+    guest.command(ClientCommand::RekeyIke);
+    // Wait until the old IKE SA is deleted too; otherwise the gateway keeps it for a while.
+    if !guest.run_until(TIMEOUT, |guest| guest.client().ike_keys().all(|(spi, ..)| spi != ike))? {
         return Ok(false);
     }
-    guest.order(Order::Delete);
-    guest.until(PATIENCE, |guest| guest.client().ended().is_some())
+    guest.command(ClientCommand::Delete);
+    guest.run_until(TIMEOUT, |guest| guest.client().ended().is_some())
 }

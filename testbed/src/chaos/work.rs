@@ -1,4 +1,4 @@
-//! Threads in namespaces that go on until they are told to end, also by a run that fails.
+//! Worker threads in network namespaces that run until stopped. Dropping the handle also stops them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,30 +7,30 @@ use std::thread::JoinHandle;
 use crate::net::world::netns::Netns;
 use crate::support::outcome::Result;
 
-pub struct Work<T> {
-    ending: Arc<AtomicBool>,
+pub struct Workers<T> {
+    stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Result<T>>>>,
 }
 
-impl<T: Send + 'static> Work<T> {
-    pub fn new() -> Work<T> {
-        Work { ending: Arc::default(), threads: Vec::new() }
+impl<T: Send + 'static> Workers<T> {
+    pub fn new() -> Workers<T> {
+        Workers { stop: Arc::default(), threads: Vec::new() }
     }
 
-    /// One more thread. It must look again and again whether it is to end.
-    pub fn and(
+    /// Adds a thread. `work` must poll the stop flag.
+    pub fn spawn(
         mut self,
         namespace: &Netns,
         work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
-    ) -> Result<Work<T>> {
-        let ending = self.ending.clone();
-        self.threads.push(namespace.spawn(move || work(&ending))?);
+    ) -> Result<Workers<T>> {
+        let stop = self.stop.clone();
+        self.threads.push(namespace.spawn(move || work(&stop))?);
         Ok(self)
     }
 
-    /// What they have come to.
+    /// Stops the threads and returns their results.
     pub fn end(mut self) -> Result<Vec<T>> {
-        self.ending.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         let join = |thread: JoinHandle<Result<Result<T>>>| {
             thread.join().map_err(|_| "a thread of the load panicked")??
         };
@@ -38,8 +38,8 @@ impl<T: Send + 'static> Work<T> {
     }
 }
 
-impl<T> Drop for Work<T> {
+impl<T> Drop for Workers<T> {
     fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
     }
 }

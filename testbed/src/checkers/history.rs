@@ -1,16 +1,16 @@
-//! What nodes say of the members and of themselves, again and again while things break: for the checkers of S20 and S21.
+//! Membership reports, sampled from each node during a run with faults. Input for the S20 and S21 checkers.
 
-/// One answer to `pontoon members`.
+/// One response to `pontoon members`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
-    /// Who was asked.
-    pub by: String,
+pub struct MembersReport {
+    /// The queried node.
+    pub node: String,
     /// Microseconds since 1970.
     pub at_us: u64,
     pub members: Vec<Member>,
 }
 
-/// A line of it. What a node did not tell in time is `None`.
+/// One row of the report. Values that a node did not report in time are `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub name: String,
@@ -20,7 +20,7 @@ pub struct Member {
     pub applied: Option<u64>,
 }
 
-/// From when to when a node was gone, or began anew with an older state than it had.
+/// A period in which a node was down, or restarted from an older state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Absence {
     pub node: String,
@@ -28,21 +28,25 @@ pub struct Absence {
     pub to_us: u64,
 }
 
-/// The pages of one node in the order of time, as stretches within which it was always there.
-pub fn stretches<'a>(pages: &'a [Page], by: &str, absences: &[Absence]) -> Vec<Vec<&'a Page>> {
-    let mut all: Vec<Vec<&Page>> = vec![Vec::new()];
+/// Splits the reports of node `by` into chronological runs without an absence.
+pub fn uninterrupted_runs<'a>(
+    reports: &'a [MembersReport],
+    by: &str,
+    absences: &[Absence],
+) -> Vec<Vec<&'a MembersReport>> {
+    let mut all: Vec<Vec<&MembersReport>> = vec![Vec::new()];
     let mut before_us = 0;
-    for page in pages.iter().filter(|page| page.by == by) {
+    for report in reports.iter().filter(|report| report.node == by) {
         let own = absences.iter().filter(|absence| absence.node == by);
-        let gone = own.clone().any(|absence| (absence.from_us..absence.to_us).contains(&page.at_us));
-        let anew = own.clone().any(|absence| (before_us..page.at_us).contains(&absence.from_us));
-        if anew {
+        let gone = own.clone().any(|absence| (absence.from_us..absence.to_us).contains(&report.at_us));
+        let restarted = own.clone().any(|absence| (before_us..report.at_us).contains(&absence.from_us));
+        if restarted {
             all.push(Vec::new());
         }
-        if !gone && let Some(stretch) = all.last_mut() {
-            stretch.push(page);
+        if !gone && let Some(run) = all.last_mut() {
+            run.push(report);
         }
-        before_us = page.at_us;
+        before_us = report.at_us;
     }
     all
 }
@@ -51,7 +55,7 @@ pub fn stretches<'a>(pages: &'a [Page], by: &str, absences: &[Absence]) -> Vec<V
 pub(crate) mod made {
     use super::*;
 
-    pub fn page(by: &str, at_us: u64, members: &[(&str, u64, u64)]) -> Page {
+    pub fn members_report(by: &str, at_us: u64, members: &[(&str, u64, u64)]) -> MembersReport {
         let member = |&(name, id, number): &(&str, u64, u64)| Member {
             name: name.into(),
             id,
@@ -59,22 +63,22 @@ pub(crate) mod made {
             committed: Some(number),
             applied: Some(number),
         };
-        Page { by: by.into(), at_us, members: members.iter().map(member).collect() }
+        MembersReport { node: by.into(), at_us, members: members.iter().map(member).collect() }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::made::page;
+    use super::made::members_report;
     use super::*;
 
     #[test]
-    fn an_absence_divides_what_a_node_says() {
-        let pages = [10, 20, 30, 40, 50].map(|at_us| page("a", at_us, &[]));
+    fn absence_splits_reports_into_runs() {
+        let reports = [10, 20, 30, 40, 50].map(|at_us| members_report("a", at_us, &[]));
         let absence = |node: &str, from_us, to_us| Absence { node: node.into(), from_us, to_us };
         let times = |absences: &[Absence]| -> Vec<Vec<u64>> {
-            let stretches = stretches(&pages, "a", absences).into_iter();
-            stretches.map(|stretch| stretch.iter().map(|page| page.at_us).collect()).collect()
+            let stretches = uninterrupted_runs(&reports, "a", absences).into_iter();
+            stretches.map(|run| run.iter().map(|report| report.at_us).collect()).collect()
         };
         assert_eq!(times(&[absence("b", 15, 35)]), [vec![10, 20, 30, 40, 50]]);
         assert_eq!(times(&[absence("a", 15, 35)]), [vec![10], vec![40, 50]]);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::Report;
 
-/// What a node said of its state: its applied index, and the digest there.
+/// A node's reported applied index and its state digest at that index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub node: String,
@@ -12,7 +12,7 @@ pub struct Sample {
     pub digest: String,
 }
 
-/// Samples of all nodes, taken at any time. Only indexes that two nodes speak of count as judged.
+/// Checks samples from all nodes, taken at any time. Only indexes reported by two nodes count as checked.
 pub fn check(samples: &[Sample]) -> Report {
     let mut first: HashMap<u64, &Sample> = HashMap::new();
     let mut report = Report::default();
@@ -21,7 +21,7 @@ pub fn check(samples: &[Sample]) -> Report {
         if before.node == sample.node && before.digest == sample.digest {
             continue;
         }
-        report.judged += 1;
+        report.checked += 1;
         if before.digest != sample.digest {
             report.violations.push(format!(
                 "at index {} {} has {} and {} has {}",
@@ -37,17 +37,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_planted_difference_is_caught() {
+    fn injected_difference_is_detected() {
         let sample =
             |node: &str, applied, digest: &str| Sample { node: node.into(), applied, digest: digest.into() };
-        for (samples, judged, violations) in [
+        for (samples, checked, violations) in [
             (vec![sample("a", 5, "x"), sample("b", 5, "x"), sample("c", 6, "y")], 1, 0),
             (vec![sample("a", 5, "x"), sample("a", 5, "x")], 0, 0),
             (vec![sample("a", 5, "x"), sample("b", 5, "z")], 1, 1),
             (vec![sample("a", 5, "x"), sample("a", 5, "z")], 1, 1),
         ] {
             let report = check(&samples);
-            assert_eq!((report.judged, report.violations.len()), (judged, violations), "{samples:?}");
+            assert_eq!((report.checked, report.violations.len()), (checked, violations), "{samples:?}");
         }
     }
 }

@@ -1,29 +1,29 @@
-//! I11: who has not proved who he is writes nothing to the log.
+//! I11: unauthenticated peers cause no log entries.
 //!
-//! Strangers come while nothing else happens (`world::strangers`), and the log is looked at before and after. A cluster at rest
-//! has entries of its own now and then, so what is judged is whether entries come with the packets.
+//! `world::unauthenticated` sends traffic to an idle cluster, and the log index is compared before and after. An idle
+//! cluster still writes occasional entries, so the check is whether entries scale with the packets.
 
 use super::Report;
 
-/// Packets of strangers for which one entry is allowed: none of theirs, but what a cluster at rest may write meanwhile.
+/// One entry is tolerated per this many packets, to allow for the entries of an idle cluster.
 const PACKETS_PER_ENTRY: u64 = 100;
 
-/// What strangers sent, and the applied index of all nodes before and after it.
+/// The number of unauthenticated packets sent, and the nodes' applied index before and after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Visit {
+pub struct Burst {
     pub packets: u64,
     pub before: u64,
     pub after: u64,
 }
 
-pub fn check(visits: &[Visit]) -> Report {
+pub fn check(bursts: &[Burst]) -> Report {
     let mut report = Report::default();
-    for Visit { packets, before, after } in visits {
-        report.judged += packets;
+    for Burst { packets, before, after } in bursts {
+        report.checked += packets;
         let entries = after.saturating_sub(*before);
         if entries * PACKETS_PER_ENTRY > *packets {
             report.violations.push(format!(
-                "the log grew by {entries} entries, from {before}, with {packets} packets of strangers"
+                "the log grew by {entries} entries, from {before}, during {packets} unauthenticated packets"
             ));
         }
     }
@@ -35,13 +35,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn planted_entries_are_caught() {
+    fn injected_entries_are_detected() {
         for (packets, after, caught) in
             [(1_000, 50, false), (1_000, 60, false), (1_000, 61, true), (1_000, 1_050, true), (3, 51, true)]
         {
-            let report = check(&[Visit { packets, before: 50, after }]);
+            let report = check(&[Burst { packets, before: 50, after }]);
             assert_eq!(
-                (report.judged, !report.violations.is_empty()),
+                (report.checked, !report.violations.is_empty()),
                 (packets, caught),
                 "{packets} {after}"
             );

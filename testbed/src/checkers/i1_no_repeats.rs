@@ -1,16 +1,17 @@
-//! I1: no (SPI, sequence number) and no (key, IV) leaves twice with different content; IKE's encrypted payloads too.
+//! I1: no (SPI, sequence number) and no (key, IV) is sent twice with different content. This includes IKE's encrypted
+//! payloads.
 //!
-//! The SPI stands for the key: both name one direction of one SA. The same packet seen twice is no repeat, since a
-//! retransmission is the same octets. For AES-CBC the first half of the random IV is compared, which is strict enough:
-//! 2^32 packets would have to pass before two halves meet by chance.
+//! The SPI stands in for the key, since both identify one direction of one SA. An identical packet seen twice is a
+//! retransmission, not a repeat. For AES-CBC, the first half of the random IV is compared, which is strict enough: a
+//! chance collision takes about 2^32 packets.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use super::pcap::{IKE_INTERMEDIATE, IkeHeader, Packet, What, esp_header};
+use super::pcap::{IKE_INTERMEDIATE, IkeHeader, Packet, Payload, esp_header};
 use super::{Report, fingerprint};
 
-/// Feeds on packets one by one, so that captures may be large.
+/// Processes packets one at a time, so that captures can be large.
 #[derive(Debug, Default)]
 pub struct Checker {
     numbers: HashMap<(IpAddr, u32, u32), (usize, u64)>,
@@ -20,10 +21,10 @@ pub struct Checker {
 }
 
 impl Checker {
-    pub fn see(&mut self, packet: &Packet) {
-        match &packet.what {
-            What::Esp(esp) => self.see_esp(packet.destination, esp, packet.at_us),
-            What::Ike(message) => self.see_ike(message, packet.at_us),
+    pub fn observe(&mut self, packet: &Packet) {
+        match &packet.payload {
+            Payload::Esp(esp) => self.observe_esp(packet.destination, esp, packet.at_us),
+            Payload::Ike(message) => self.observe_ike(message, packet.at_us),
             _ => {}
         }
     }
@@ -32,47 +33,47 @@ impl Checker {
         self.report
     }
 
-    fn see_esp(&mut self, to: IpAddr, esp: &[u8], at_us: u64) {
+    fn observe_esp(&mut self, to: IpAddr, esp: &[u8], at_us: u64) {
         let Some((spi, seq)) = esp_header(esp) else { return };
         let Some(iv) = esp.get(8..16).and_then(|iv| iv.try_into().ok()).map(u64::from_be_bytes) else {
             return;
         };
-        self.report.judged += 1;
+        self.report.checked += 1;
         let print = fingerprint(esp);
         if *self.numbers.entry((to, spi, seq)).or_insert(print) != print {
             self.report
                 .violations
-                .push(format!("SPI {spi:08x} number {seq} left twice, again at {at_us} us"));
+                .push(format!("SPI {spi:08x} number {seq} was sent twice, again at {at_us} us"));
         }
         if *self.ivs.entry((to, spi, iv)).or_insert(print) != print {
             self.report
                 .violations
-                .push(format!("SPI {spi:08x} IV {iv:016x} left twice, again at {at_us} us"));
+                .push(format!("SPI {spi:08x} IV {iv:016x} was sent twice, again at {at_us} us"));
         }
     }
 
-    fn see_ike(&mut self, message: &[u8], at_us: u64) {
-        // Each IKE_INTERMEDIATE has keys of its own.
+    fn observe_ike(&mut self, message: &[u8], at_us: u64) {
+        // Each IKE_INTERMEDIATE exchange has its own keys.
         let Some(header) = IkeHeader::read(message).filter(|it| it.exchange != IKE_INTERMEDIATE) else {
             return;
         };
         let Some(iv) = header.iv else { return };
-        self.report.judged += 1;
+        self.report.checked += 1;
         let print = fingerprint(message);
         let key = (header.spi_i, header.spi_r, header.from_initiator, iv);
         if *self.ike_ivs.entry(key).or_insert(print) != print {
             self.report.violations.push(format!(
-                "IKE SA {:016x} IV {iv:016x} left twice, again at {at_us} us in message {}",
+                "IKE SA {:016x} IV {iv:016x} was sent twice, again at {at_us} us in message {}",
                 header.spi_i, header.message_id
             ));
         }
     }
 }
 
-/// All packets at once.
+/// Checks a complete list of packets.
 pub fn check(packets: &[Packet]) -> Report {
     let mut checker = Checker::default();
-    packets.iter().for_each(|packet| checker.see(packet));
+    packets.iter().for_each(|packet| checker.observe(packet));
     checker.finish()
 }
 
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sound_traffic_passes() {
+    fn valid_traffic_passes() {
         let packets = [
             made::esp(1, 256, 1, 1, b"one"),
             made::esp(2, 256, 2, 2, b"two"),
@@ -91,11 +92,11 @@ mod tests {
             made::ike(5, 35, 0x20, 1, 1, b"reply"),
             made::ike(6, 35, 0x20, 1, 1, b"reply"),
         ];
-        assert_eq!(check(&packets), Report { judged: 6, violations: Vec::new() });
+        assert_eq!(check(&packets), Report { checked: 6, violations: Vec::new() });
     }
 
     #[test]
-    fn planted_repeats_are_caught() {
+    fn injected_repeats_are_detected() {
         let repeats = [
             ("number", [made::esp(1, 256, 1, 1, b"one"), made::esp(2, 256, 1, 2, b"two")]),
             ("IV", [made::esp(1, 256, 1, 1, b"one"), made::esp(2, 256, 2, 1, b"two")]),

@@ -1,29 +1,29 @@
 //! I2: a sequence number is sent only if it lies in a block that was committed before the send.
 //!
-//! The blocks come from the gateway's own account (its log), the packets from the cable; both clocks are this machine's. Each
-//! owner tells of the blocks that it was given, and one that was held up may tell of its successor's later: the earliest
-//! word counts.
+//! The blocks come from the gateway's log and the packets from a capture; both use this host's clock. Each owner logs
+//! the blocks that it was granted, and a stalled one may log its successor's blocks late, so the earliest record
+//! counts.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
 use super::Report;
-use super::pcap::{Packet, What, esp_header};
+use super::pcap::{Packet, Payload, esp_header};
 
-/// A range of outbound numbers of one SPI, usable from a moment on.
+/// A range of outbound sequence numbers for one SPI, usable from a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// The peer's SPI, which our packets carry.
+    /// The peer's SPI, which the gateway's packets carry.
     pub spi: u32,
-    /// Of the owner to whom it was granted.
+    /// The epoch of the owner that received the grant.
     pub epoch: u32,
     pub first: u64,
     pub last: u64,
-    /// When it was committed, in microseconds since 1970.
+    /// The commit time, in microseconds since 1970.
     pub at_us: u64,
 }
 
-/// Judges the ESP packets that left from `us`. `slack_us` allows for the rounding of the account.
+/// Checks the ESP packets sent from `us`. `slack_us` allows for rounding in the log's timestamps.
 pub fn check(packets: &[Packet], us: IpAddr, grants: &[Grant], slack_us: u64) -> Report {
     let mut of_spi: HashMap<u32, Vec<Grant>> = HashMap::new();
     for grant in grants {
@@ -31,16 +31,16 @@ pub fn check(packets: &[Packet], us: IpAddr, grants: &[Grant], slack_us: u64) ->
     }
     let mut report = Report::default();
     for packet in packets.iter().filter(|packet| packet.source == us) {
-        let What::Esp(esp) = &packet.what else { continue };
+        let Payload::Esp(esp) = &packet.payload else { continue };
         let Some((spi, seq)) = esp_header(esp) else { continue };
-        report.judged += 1;
+        report.checked += 1;
         let holds = |grant: &&Grant| (grant.first..=grant.last).contains(&u64::from(seq));
         let grant =
             of_spi.get(&spi).and_then(|grants| grants.iter().filter(holds).min_by_key(|grant| grant.at_us));
         match grant {
             None => report.violations.push(format!("SPI {spi:08x} number {seq} lies in no block")),
             Some(grant) if grant.at_us > packet.at_us + slack_us => report.violations.push(format!(
-                "SPI {spi:08x} number {seq} left {} us before its block was committed",
+                "SPI {spi:08x} number {seq} was sent {} us before its block was committed",
                 grant.at_us - packet.at_us
             )),
             Some(_) => {}
@@ -55,13 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn planted_numbers_are_caught() {
+    fn injected_numbers_are_detected() {
         let grants = [
             Grant { spi: 256, epoch: 1, first: 1, last: 10, at_us: 100 },
             Grant { spi: 256, epoch: 2, first: 11, last: 20, at_us: 250 },
             Grant { spi: 256, epoch: 2, first: 11, last: 20, at_us: 200 },
         ];
-        // (SPI, number, moment), and what is wrong with it.
+        // (SPI, sequence number, time, expected violation)
         for (spi, seq, at_us, wrong) in [
             (256, 1, 100, None),
             (256, 10, 150, None),
@@ -73,7 +73,7 @@ mod tests {
             (257, 1, 300, Some("in no block")),
         ] {
             let report = check(&[made::esp(at_us, spi, seq, 1, b"x")], made::US, &grants, 5);
-            assert_eq!(report.judged, 1);
+            assert_eq!(report.checked, 1);
             match wrong {
                 None => assert_eq!(report.violations, Vec::<String>::new(), "{spi} {seq} {at_us}"),
                 Some(wrong) => assert!(report.violations[0].contains(wrong), "{report:?}"),

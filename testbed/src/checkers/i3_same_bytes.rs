@@ -1,15 +1,14 @@
-//! I3: every retransmission of a message is the same octets, and a reply leaves after its commit.
+//! I3: every retransmission of a message is identical, and a reply is sent only after its commit.
 //!
-//! Replies of IKE_SA_INIT and IKE_INTERMEDIATE, and IKE_AUTH replies that refuse, are exempt by the design: they may be made
-//! anew.
+//! IKE_SA_INIT and IKE_INTERMEDIATE replies, and IKE_AUTH rejections, are exempt by design: they may be regenerated.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
-use super::pcap::{IKE_AUTH, IKE_INTERMEDIATE, IKE_SA_INIT, IkeHeader, Packet, What};
+use super::pcap::{IKE_AUTH, IKE_INTERMEDIATE, IKE_SA_INIT, IkeHeader, Packet, Payload};
 use super::{Report, fingerprint};
 
-/// When the state that a reply implies was committed, by the gateway's own account.
+/// The time at which the state behind a reply was committed, according to the gateway's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
     pub spi_i: u64,
@@ -19,8 +18,8 @@ pub struct Commit {
     pub at_us: u64,
 }
 
-/// Judges what left from `us`. IKE_AUTH is judged only for the SAs in `established` (by the initiator's SPI), since a
-/// refusal may differ. A commit that is not in the list is not judged.
+/// Checks the messages sent from `us`. IKE_AUTH is checked only for the SAs in `established` (by initiator SPI), since
+/// rejections may differ. Commit order is checked only for the listed `commits`.
 pub fn check(
     packets: &[Packet],
     us: IpAddr,
@@ -36,14 +35,14 @@ pub fn check(
     let mut seen = HashMap::new();
     let mut report = Report::default();
     for packet in packets.iter().filter(|packet| packet.source == us) {
-        let What::Ike(message) = &packet.what else { continue };
+        let Payload::Ike(message) = &packet.payload else { continue };
         let Some(header) = IkeHeader::read(message) else { continue };
         let exempt = [IKE_SA_INIT, IKE_INTERMEDIATE].contains(&header.exchange)
             || header.exchange == IKE_AUTH && !established.contains(&header.spi_i);
         if exempt {
             continue;
         }
-        report.judged += 1;
+        report.checked += 1;
         let key = (header.spi_i, header.spi_r, header.is_response, header.message_id, header.fragment);
         let print = fingerprint(message);
         if *seen.entry(key).or_insert(print) != print {
@@ -52,7 +51,7 @@ pub fn check(
         let commit = commits.get(&(header.spi_i, header.spi_r, header.message_id));
         if let Some(&at_us) = commit.filter(|&&at_us| header.is_response && at_us > packet.at_us + slack_us) {
             report.violations.push(format!(
-                "reply {} of {:016x} left {} us before its commit",
+                "reply {} of {:016x} was sent {} us before its commit",
                 header.message_id,
                 header.spi_i,
                 at_us - packet.at_us
@@ -70,27 +69,27 @@ mod tests {
     const REPLY: u8 = 0x20;
 
     #[test]
-    fn the_same_octets_pass() {
+    fn identical_retransmissions_pass() {
         let packets = [
             made::ike(1, 35, REPLY, 1, 1, b"reply"),
             made::ike(2, 35, REPLY, 1, 1, b"reply"),
             made::ike(3, 37, REPLY, 2, 2, b"next"),
             made::ike(4, 37, 0, 2, 3, b"a request with the same number"),
         ];
-        assert_eq!(check(&packets, made::US, &[7], &[], 0), Report { judged: 4, violations: Vec::new() });
+        assert_eq!(check(&packets, made::US, &[7], &[], 0), Report { checked: 4, violations: Vec::new() });
     }
 
     #[test]
-    fn planted_changes_are_caught() {
+    fn injected_changes_are_detected() {
         let changed = [made::ike(1, 37, REPLY, 2, 1, b"reply"), made::ike(2, 37, REPLY, 2, 2, b"other")];
         assert_eq!(check(&changed, made::US, &[7], &[], 0).violations.len(), 1);
         let refused = [made::ike(1, 35, REPLY, 1, 1, b"no"), made::ike(2, 35, REPLY, 1, 2, b"no again")];
-        assert_eq!(check(&refused, made::US, &[], &[], 0).judged, 0);
+        assert_eq!(check(&refused, made::US, &[], &[], 0).checked, 0);
         assert_eq!(check(&refused, made::US, &[7], &[], 0).violations.len(), 1);
     }
 
     #[test]
-    fn a_planted_early_reply_is_caught() {
+    fn injected_early_reply_is_detected() {
         let reply = [made::ike(100, 37, REPLY, 2, 1, b"reply")];
         for (at_us, violations) in [(90, 0), (104, 0), (120, 1)] {
             let commit = Commit { spi_i: 7, spi_r: 9, message_id: 2, at_us };

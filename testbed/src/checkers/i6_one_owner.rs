@@ -1,52 +1,52 @@
 //! I6: one owner per segment and epoch, and a deposed owner is silent.
 //!
-//! The upper 24 bits of the IV of an AEAD suite are the epoch of the sender (DESIGN 5), and the recording knows which
-//! machine a packet came from. So for each SPI: an epoch has one sender, and after the first packet of a newer epoch no
-//! packet of an older one.
+//! With an AEAD suite, the upper 24 bits of the IV are the sender's epoch, and the capture records which machine sent
+//! each packet. So for each SPI, an epoch must have one sender, and no packet of an older epoch may follow the first
+//! packet of a newer one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use super::Report;
-use super::pcap::{Packet, What, esp_header};
+use super::pcap::{Packet, Payload, esp_header};
 
-/// When one machine sent on one SPI under one epoch.
+/// The period in which one machine sent on one SPI in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spell {
+pub struct SendPeriod {
     pub spi: u32,
     pub epoch: u32,
-    /// The number of the device where its packets came in.
+    /// The interface index of the sender's port.
     pub via: u32,
     pub first_us: u64,
     pub last_us: u64,
     pub packets: u64,
 }
 
-/// The spells of senders, by SPI and epoch.
-pub fn spells(packets: &[Packet], us: IpAddr) -> Vec<Spell> {
-    let mut found: BTreeMap<(u32, u32, u32), Spell> = BTreeMap::new();
+/// Returns the send periods, ordered by SPI and epoch.
+pub fn send_periods(packets: &[Packet], us: IpAddr) -> Vec<SendPeriod> {
+    let mut found: BTreeMap<(u32, u32, u32), SendPeriod> = BTreeMap::new();
     for packet in packets.iter().filter(|packet| packet.source == us) {
-        let What::Esp(esp) = &packet.what else { continue };
+        let Payload::Esp(esp) = &packet.payload else { continue };
         let (Some((spi, _)), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) else {
             continue;
         };
         let (epoch, via, at) = (u32::from_be_bytes([0, high, middle, low]), packet.via, packet.at_us);
-        let fresh = Spell { spi, epoch, via, first_us: at, last_us: at, packets: 0 };
-        let spell = found.entry((spi, epoch, via)).or_insert(fresh);
-        (spell.first_us, spell.last_us) = (spell.first_us.min(at), spell.last_us.max(at));
-        spell.packets += 1;
+        let fresh = SendPeriod { spi, epoch, via, first_us: at, last_us: at, packets: 0 };
+        let period = found.entry((spi, epoch, via)).or_insert(fresh);
+        (period.first_us, period.last_us) = (period.first_us.min(at), period.last_us.max(at));
+        period.packets += 1;
     }
     found.into_values().collect()
 }
 
-/// Judges what left from `us` under an AEAD suite. A process that is stopped between its last look at the clock and the
-/// write sends one batch late whatever it does: a script that pauses processes allows as many packets by `late_max`.
-/// `slack_us`: how far apart from the sending the stamps of two machines' packets may be.
+/// Checks the packets sent from `us` with an AEAD suite. A process paused between its last clock check and the write
+/// unavoidably sends one batch late, so scenarios that pause processes allow `late_max` such packets. `slack_us` is the
+/// tolerated timestamp error between two machines' packets.
 pub fn check(packets: &[Packet], us: IpAddr, late_max: u64, slack_us: u64) -> Report {
-    let spells = spells(packets, us);
+    let periods = send_periods(packets, us);
     let mut report =
-        Report { judged: spells.iter().map(|spell| spell.packets).sum(), violations: Vec::new() };
-    for (one, other) in spells.iter().zip(spells.iter().skip(1)) {
+        Report { checked: periods.iter().map(|period| period.packets).sum(), violations: Vec::new() };
+    for (one, other) in periods.iter().zip(periods.iter().skip(1)) {
         if (one.spi, one.epoch) == (other.spi, other.epoch) {
             report.violations.push(format!(
                 "SPI {:08x}: epoch {} has two senders, {} and {}",
@@ -56,14 +56,14 @@ pub fn check(packets: &[Packet], us: IpAddr, late_max: u64, slack_us: u64) -> Re
     }
     let mut late: HashMap<(u32, u32), Late> = HashMap::new();
     for packet in packets.iter().filter(|packet| packet.source == us) {
-        let What::Esp(esp) = &packet.what else { continue };
+        let Payload::Esp(esp) = &packet.payload else { continue };
         let (Some((spi, _)), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) else {
             continue;
         };
         let epoch = u32::from_be_bytes([0, high, middle, low]);
-        let newer = spells.iter().filter(|spell| spell.spi == spi && spell.epoch > epoch);
+        let newer = periods.iter().filter(|period| period.spi == spi && period.epoch > epoch);
         if let Some(since) =
-            newer.map(|spell| spell.first_us).filter(|&since| since + slack_us < packet.at_us).min()
+            newer.map(|period| period.first_us).filter(|&since| since + slack_us < packet.at_us).min()
         {
             let late = late.entry((spi, epoch)).or_default();
             late.packets += 1;
@@ -80,7 +80,7 @@ pub fn check(packets: &[Packet], us: IpAddr, late_max: u64, slack_us: u64) -> Re
     report
 }
 
-/// What left of an epoch once there was a newer one.
+/// The packets of an epoch that were sent after a newer epoch had started.
 #[derive(Clone, Copy, Debug, Default)]
 struct Late {
     packets: u64,
@@ -97,9 +97,9 @@ mod tests {
     }
 
     #[test]
-    fn planted_second_senders_and_late_packets_are_caught() {
-        let sound = [sent(1, 4, 1, 1), sent(2, 4, 1, 2), sent(9, 5, 2, 1), sent(12, 4, 3, 1)];
-        assert_eq!(check(&sound, made::US, 0, 0), Report { judged: 4, violations: Vec::new() });
+    fn second_senders_and_late_packets_are_detected() {
+        let valid = [sent(1, 4, 1, 1), sent(2, 4, 1, 2), sent(9, 5, 2, 1), sent(12, 4, 3, 1)];
+        assert_eq!(check(&valid, made::US, 0, 0), Report { checked: 4, violations: Vec::new() });
         let two = [sent(1, 4, 1, 1), sent(2, 5, 1, 2)];
         assert!(check(&two, made::US, 0, 0).violations[0].contains("two senders"));
         let late = [sent(1, 4, 1, 1), sent(9, 5, 2, 1), sent(10, 4, 1, 2)];

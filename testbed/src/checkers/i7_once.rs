@@ -1,43 +1,44 @@
-//! I7: a protected packet is delivered to the inside at most once; after a crash within the stated bound.
+//! I7: a protected packet is delivered to the inside at most once; after a crash, duplicates stay within the stated
+//! bound.
 //!
-//! The client's echo datagrams carry a number each (`world::echo`), so on the inner cable every one of them can be told
-//! from every other, whatever ESP packet it came in.
+//! The client's echo datagrams are numbered (`world::echo`), so each is identifiable on the inner network, whichever
+//! ESP packet carried it.
 
 use std::collections::HashMap;
 
 use super::Report;
 use super::pcap::Frame;
 
-/// Counts deliveries; feeds on frames of the inner network.
+/// Counts deliveries in the frames of the inner network.
 #[derive(Debug, Default)]
 pub struct Checker {
     delivered: HashMap<Datagram, u64>,
 }
 
-/// Source address and port, and what it says: never two alike from one sender.
+/// Source address, source port and payload. A sender never sends two equal ones.
 type Datagram = ([u8; 4], u16, Vec<u8>);
 
 impl Checker {
-    /// Looks at IPv4 UDP to `port`, other frames are none of its business.
-    pub fn see(&mut self, frame: &Frame<'_>, port: u16) {
+    /// Counts an IPv4 UDP datagram to `port`, and ignores other frames.
+    pub fn observe(&mut self, frame: &Frame<'_>, port: u16) {
         if let Some(datagram) = datagram(frame.ip, port) {
             *self.delivered.entry(datagram).or_default() += 1;
         }
     }
 
-    /// How many deliveries there were beyond the first of each.
-    pub fn again(&self) -> u64 {
+    /// Returns the number of duplicate deliveries.
+    pub fn duplicates(&self) -> u64 {
         self.delivered.values().map(|count| count - 1).sum()
     }
 
-    /// At most `bound` deliveries beyond the first of each.
+    /// Reports a violation if there are more than `bound` duplicate deliveries.
     pub fn finish(self, bound: u64) -> Report {
-        let again = self.again();
+        let duplicates = self.duplicates();
         let mut violations = Vec::new();
-        if again > bound {
-            violations.push(format!("{again} datagrams were delivered again, the bound is {bound}"));
+        if duplicates > bound {
+            violations.push(format!("{duplicates} datagrams were delivered again, the bound is {bound}"));
         }
-        Report { judged: self.delivered.len() as u64, violations }
+        Report { checked: self.delivered.len() as u64, violations }
     }
 }
 
@@ -68,8 +69,8 @@ mod tests {
     }
 
     #[test]
-    fn planted_second_deliveries_are_caught() {
-        // (frames, bound, is it too much)
+    fn duplicate_deliveries_are_detected() {
+        // (frames, bound, violation expected)
         for (frames, bound, caught) in [
             (vec![delivered(1, 64, ECHO), delivered(2, 64, ECHO)], 0, false),
             (vec![delivered(1, 64, ECHO), delivered(1, 63, ECHO)], 0, true),
@@ -78,14 +79,14 @@ mod tests {
         ] {
             let mut checker = Checker::default();
             for ip in &frames {
-                checker.see(&Frame { at_us: 1, via: 0, ip, whole: true }, ECHO);
+                checker.observe(&Frame { at_us: 1, via: 0, ip, whole: true }, ECHO);
             }
             assert_eq!(!checker.finish(bound).violations.is_empty(), caught, "{frames:?}");
         }
     }
 
     #[test]
-    fn a_frame_that_is_cut_is_no_datagram() {
+    fn truncated_frame_is_ignored() {
         let whole = delivered(1, 64, ECHO);
         for cut in 0..whole.len() {
             assert_eq!(datagram(&whole[..cut], ECHO), None);

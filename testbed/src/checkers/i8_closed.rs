@@ -1,19 +1,19 @@
-//! I8: no inner packet crosses the outer cable unprotected, and nothing comes in from outside its SA's selectors.
+//! I8: no inner packet crosses the outer network unprotected, and no packet is admitted outside its SA's selectors.
 
 use std::net::IpAddr;
 
-use super::pcap::{Packet, What};
+use super::pcap::{Packet, Payload};
 use super::{Network, Report};
 
-/// Judges the outer cable: every packet with an inner address on it, in either place, is a leak.
+/// Checks the outer network: any packet with an inner source or destination address is a leak.
 pub fn check_outside(packets: &[Packet], inner: &[Network]) -> Report {
     let mut report = Report::default();
     for packet in packets {
-        report.judged += 1;
+        report.checked += 1;
         let leaks = |ip: IpAddr| inner.iter().any(|network| network.contains(ip));
         if leaks(packet.source) || leaks(packet.destination) {
             report.violations.push(format!(
-                "{} -> {} in clear at {} us: {:?}",
+                "{} -> {} in cleartext at {} us: {:?}",
                 packet.source,
                 packet.destination,
                 packet.at_us,
@@ -24,7 +24,7 @@ pub fn check_outside(packets: &[Packet], inner: &[Network]) -> Report {
     report
 }
 
-/// Judges the inner cable: what comes from a pool must come from a leased address and go to the protected network.
+/// Checks the inner network: packets from a pool must come from a leased address and go to a protected network.
 pub fn check_inside(
     packets: &[Packet],
     pools: &[Network],
@@ -33,22 +33,22 @@ pub fn check_inside(
 ) -> Report {
     let mut report = Report::default();
     for packet in packets.iter().filter(|packet| pools.iter().any(|pool| pool.contains(packet.source))) {
-        report.judged += 1;
+        report.checked += 1;
         let allowed = leased.contains(&packet.source)
             && protected.iter().any(|network| network.contains(packet.destination));
         if !allowed {
-            report.violations.push(format!("{} -> {} fits no SA", packet.source, packet.destination));
+            report.violations.push(format!("{} -> {} matches no SA", packet.source, packet.destination));
         }
     }
     report
 }
 
 fn kind(packet: &Packet) -> String {
-    match &packet.what {
-        What::Ike(_) => "IKE".into(),
-        What::Esp(_) => "ESP".into(),
-        What::Keepalive => "keepalive".into(),
-        What::Other(protocol) => format!("protocol {protocol}"),
+    match &packet.payload {
+        Payload::Ike(_) => "IKE".into(),
+        Payload::Esp(_) => "ESP".into(),
+        Payload::Keepalive => "keepalive".into(),
+        Payload::Other(protocol) => format!("protocol {protocol}"),
     }
 }
 
@@ -63,11 +63,11 @@ mod tests {
 
     fn clear(source: &str, destination: &str) -> Packet {
         let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
-        Packet { at_us: 1, source, destination, what: What::Other(6), via: 0 }
+        Packet { at_us: 1, source, destination, payload: Payload::Other(6), via: 0 }
     }
 
     #[test]
-    fn a_planted_leak_is_caught() {
+    fn injected_leak_is_detected() {
         let inner = [net("10.10.0.0/24"), net("10.99.0.0/16"), net("fd00:99::/64")];
         assert_eq!(check_outside(&[made::esp(1, 256, 1, 1, b"x")], &inner).violations, Vec::<String>::new());
         for (source, destination) in
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_stranger_is_caught() {
+    fn packet_outside_selectors_is_detected() {
         let (pools, protected) = ([net("10.99.0.0/16")], [net("10.10.0.0/24")]);
         let leased = ["10.99.0.1".parse().unwrap()];
         for (source, destination, violations) in [

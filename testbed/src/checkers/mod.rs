@@ -1,17 +1,18 @@
-//! Proves invariants (DESIGN, 2) from what was on the cables and what nodes and clients say: one file each, each with a
-//! planted fault in its tests.
+//! Checks invariants against packet captures and the reports of nodes and clients. Each invariant has one file, whose
+//! tests inject a violation.
 //!
-//! Those whose name begins with `s` go beyond the design's invariants. The other properties of that list are:
+//! Checkers named `s*` cover safety properties beyond the `I` invariants. The remaining safety properties map as
+//! follows:
 //!
 //! ```text
 //!   S1 S2  I1     S6 S8  I3     S10      I5     S13  I7     S16 S17  I8      S19  `revisions`
 //!   S3     I2     S9     I4     S11 S12  I6     S15  I9     S18      I10     S22  I12
 //! ```
 //!
-//! S14, that no forged packet moves a replay window, shows on no cable: the fuzz target `inbound` holds it.
+//! S14, that no forged packet moves a replay window, is not visible in captures; the fuzz target `inbound` checks it.
 //!
-//! A checker takes packets or views and gives the list of what is wrong. An empty list says nothing about an empty capture, so
-//! every checker also counts what it looked at.
+//! A checker takes packets or views and returns the violations. An empty capture has no violations either, so every
+//! checker also counts the items that it checked.
 
 pub mod history;
 pub mod i10_equal;
@@ -44,34 +45,34 @@ use std::str::FromStr;
 use crate::ensure;
 use crate::support::outcome::{Result, Stop};
 
-/// What a checker found.
+/// The result of a checker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Packets or messages that were judged.
-    pub judged: u64,
+    /// The number of packets or messages checked.
+    pub checked: u64,
     pub violations: Vec<String>,
 }
 
 impl Report {
-    /// An error naming the first violations, or saying that there was nothing to judge.
+    /// Fails with the first violations, or if nothing was checked.
     pub fn must_hold(&self, invariant: &str) -> Result {
         self.must_not_break(invariant)?;
-        ensure!(self.judged > 0, "{invariant}: the capture holds nothing to judge");
+        ensure!(self.checked > 0, "{invariant}: the capture contains nothing to check");
         Ok(())
     }
 
-    /// As `must_hold`, where there may be nothing to judge.
+    /// Like `must_hold`, but passes if nothing was checked.
     pub fn must_not_break(&self, invariant: &str) -> Result {
         if self.violations.is_empty() {
             return Ok(());
         }
         let shown = self.violations.iter().take(5).cloned().collect::<Vec<_>>().join("\n  ");
-        let (count, judged) = (self.violations.len(), self.judged);
-        Err(Stop::Broken(format!("{invariant}: {count} violations in {judged} packets:\n  {shown}")))
+        let (count, checked) = (self.violations.len(), self.checked);
+        Err(Stop::Broken(format!("{invariant}: {count} violations in {checked} packets:\n  {shown}")))
     }
 }
 
-/// A prefix, as `10.99.0.0/16`. Not the one of the crate that is judged.
+/// An IP prefix, such as `10.99.0.0/16`. Deliberately independent of the type in the code under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Network {
     bits: u128,
@@ -89,11 +90,11 @@ impl FromStr for Network {
     type Err = Stop;
 
     fn from_str(text: &str) -> Result<Network> {
-        let wrong = || Stop::Failed(format!("{text} is no network"));
+        let wrong = || Stop::Failed(format!("{text} is not a network"));
         let (ip, prefix) = text.split_once('/').ok_or_else(wrong)?;
         let ip: IpAddr = ip.parse().map_err(|_| wrong())?;
         let prefix: u32 = prefix.parse().map_err(|_| wrong())?;
-        // IPv4 stands in the upper bits, so that one mask serves both.
+        // IPv4 addresses occupy the upper bits, so that one mask works for both families.
         let mask = u128::MAX.checked_shl(128 - prefix).unwrap_or(0);
         Ok(Network { bits: bits(ip) & mask, mask, ipv4: ip.is_ipv4() })
     }
@@ -106,7 +107,7 @@ fn bits(ip: IpAddr) -> u128 {
     }
 }
 
-/// Tells contents apart without keeping them. Nobody chooses these contents to collide.
+/// Identifies contents without storing them. The inputs are not adversarial, so a weak hash suffices.
 fn fingerprint(octets: &[u8]) -> (usize, u64) {
     let mut hasher = DefaultHasher::new();
     octets.hash(&mut hasher);

@@ -1,7 +1,7 @@
-//! Reads capture files (libpcap's classic format, as tcpdump writes it) and finds what the checkers look at.
+//! Parses capture files (libpcap's classic format, as tcpdump writes it) for the checkers.
 //!
-//! Written apart from the code that it judges: Ethernet, IPv4, IPv6, UDP 500 and 4500, protocol 50, nothing more.
-//! A file that is cut within its last packet is taken as it is; tcpdump may be killed.
+//! Independent of the code under test. It handles only Ethernet, IPv4, IPv6, UDP ports 500 and 4500, and protocol 50. A
+//! truncated last packet is tolerated, since tcpdump may be killed.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -11,30 +11,30 @@ use std::path::Path;
 use crate::ensure;
 use crate::support::outcome::{Context, Result};
 
-/// A packet as it was on the cable.
+/// A captured packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     /// Microseconds since 1970.
     pub at_us: u64,
     pub source: IpAddr,
     pub destination: IpAddr,
-    pub what: What,
-    /// The number of the device where it came in, when the recording was of many; else 0.
+    pub payload: Payload,
+    /// The ingress interface index in a capture of several devices, otherwise 0.
     pub via: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum Payload {
     /// An IKE message without its non-ESP marker.
     Ike(Vec<u8>),
-    /// ESP from its SPI on, in UDP or not.
+    /// An ESP packet starting at its SPI, whether or not it was in UDP.
     Esp(Vec<u8>),
     Keepalive,
     /// Any other protocol over IP, by number.
     Other(u8),
 }
 
-/// Reads a whole file; packets that are not IP are left out.
+/// Reads a whole file, skipping non-IP packets.
 pub fn read(path: &Path) -> Result<Vec<Packet>> {
     let mut packets = Vec::new();
     for_each(path, |packet| {
@@ -44,7 +44,7 @@ pub fn read(path: &Path) -> Result<Vec<Packet>> {
     Ok(packets)
 }
 
-/// Gives every packet in turn, for files that are too large to hold.
+/// Calls `use_packet` for each packet, for files too large to hold in memory.
 pub fn for_each(path: &Path, mut use_packet: impl FnMut(Packet) -> Result) -> Result {
     for_each_frame(path, |frame| match packet(&frame) {
         Some(packet) => use_packet(packet),
@@ -52,24 +52,24 @@ pub fn for_each(path: &Path, mut use_packet: impl FnMut(Packet) -> Result) -> Re
     })
 }
 
-/// An IP packet as its octets; what the recording has cut off is missing at the end.
+/// A raw IP packet, possibly truncated by the capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     pub at_us: u64,
     pub via: u32,
     pub ip: &'a [u8],
-    /// Whether nothing was cut off.
+    /// Whether the packet was captured in full.
     pub whole: bool,
 }
 
-/// Gives every IP packet in turn.
+/// Calls `use_frame` for each IP packet.
 pub fn for_each_frame(path: &Path, mut use_frame: impl FnMut(Frame<'_>) -> Result) -> Result {
     let file = File::open(path).context(path.display())?;
     let mut reader = BufReader::with_capacity(1 << 20, file);
     let mut head = [0; 24];
     reader.read_exact(&mut head).context("capture header")?;
     let magic = u32_at(&head, 0);
-    ensure!(magic == 0xa1b2_c3d4 || magic == 0xa1b2_3c4d, "not a capture of this machine: {magic:08x}");
+    ensure!(magic == 0xa1b2_c3d4 || magic == 0xa1b2_3c4d, "unsupported capture format: magic {magic:08x}");
     let fraction_per_us = if magic == 0xa1b2_3c4d { 1000 } else { 1 };
     let link = u32_at(&head, 20);
     let mut frame = Vec::new();
@@ -80,7 +80,7 @@ pub fn for_each_frame(path: &Path, mut use_frame: impl FnMut(Frame<'_>) -> Resul
         }
         let at_us = u64::from(u32_at(&head, 0)) * 1_000_000 + u64::from(u32_at(&head, 4) / fraction_per_us);
         let (kept, length) = (u32_at(&head, 8), u32_at(&head, 12));
-        ensure!(kept <= 1 << 18, "a packet of {kept} octets");
+        ensure!(kept <= 1 << 18, "captured packet too large: {kept} octets");
         frame.resize(kept as usize, 0);
         if reader.read_exact(&mut frame).is_err() {
             return Ok(());
@@ -91,7 +91,7 @@ pub fn for_each_frame(path: &Path, mut use_frame: impl FnMut(Frame<'_>) -> Resul
     }
 }
 
-/// The device's number and the IP packet in a frame; `None` when there is another protocol in it.
+/// Returns a frame's interface index and IP packet, or `None` for another protocol.
 fn ip_of(link: u32, frame: &[u8]) -> Result<Option<(u32, &[u8])>> {
     let (via, protocol, head) = match link {
         LINK_ETHERNET => (0, frame.get(12..14), 14),
@@ -109,17 +109,17 @@ fn be_u32(octets: &[u8], at: usize) -> u32 {
 
 const LINK_ETHERNET: u32 = 1;
 const LINK_RAW: u32 = 101;
-/// What tcpdump writes of all devices at once: protocol, number of the device, 20 octets in all.
+/// tcpdump's link type for all devices: a 20-octet header with the protocol and the interface index.
 const LINK_SLL2: u32 = 276;
 
 fn u32_at(octets: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([octets[at], octets[at + 1], octets[at + 2], octets[at + 3]])
 }
 
-/// `None` when it is no IP packet. Fragments other than the first count as `Other` of their protocol.
+/// Parses an IP packet. Non-initial fragments count as `Other` of their protocol.
 fn packet(frame: &Frame<'_>) -> Option<Packet> {
     let Frame { at_us, via, ip, whole } = *frame;
-    // Without its end a packet is shorter than its own length says.
+    // A truncated packet is shorter than its length field.
     let until = |end: usize| if whole { end } else { end.min(ip.len()) };
     let (source, destination, protocol, payload) = match ip.first()? >> 4 {
         4 => {
@@ -140,31 +140,31 @@ fn packet(frame: &Frame<'_>) -> Option<Packet> {
         _ => return None,
     };
     let what = match protocol {
-        50 if payload.len() >= 8 => What::Esp(payload.to_vec()),
-        17 => udp(payload).unwrap_or(What::Other(17)),
-        other => What::Other(other),
+        50 if payload.len() >= 8 => Payload::Esp(payload.to_vec()),
+        17 => udp(payload).unwrap_or(Payload::Other(17)),
+        other => Payload::Other(other),
     };
-    Some(Packet { at_us, source, destination, what, via })
+    Some(Packet { at_us, source, destination, payload: what, via })
 }
 
 /// RFC 3948, 2: after the UDP header of port 4500 four zero octets mark IKE; anything else is ESP.
-fn udp(datagram: &[u8]) -> Option<What> {
+fn udp(datagram: &[u8]) -> Option<Payload> {
     let port = |at: usize| Some(u16::from_be_bytes([*datagram.get(at)?, *datagram.get(at + 1)?]));
     let ports = [port(0)?, port(2)?];
     let body = datagram.get(8..)?;
     if ports.contains(&4500) {
         return match body {
-            [0xff] => Some(What::Keepalive),
-            [0, 0, 0, 0, ike @ ..] if ike.len() >= 28 => Some(What::Ike(ike.to_vec())),
+            [0xff] => Some(Payload::Keepalive),
+            [0, 0, 0, 0, ike @ ..] if ike.len() >= 28 => Some(Payload::Ike(ike.to_vec())),
             [0, 0, 0, 0, ..] => None,
-            esp if esp.len() >= 8 => Some(What::Esp(esp.to_vec())),
+            esp if esp.len() >= 8 => Some(Payload::Esp(esp.to_vec())),
             _ => None,
         };
     }
-    (ports.contains(&500) && body.len() >= 28).then(|| What::Ike(body.to_vec()))
+    (ports.contains(&500) && body.len() >= 28).then(|| Payload::Ike(body.to_vec()))
 }
 
-/// The header of an IKE message (RFC 7296, 3.1), and where its encrypted part begins.
+/// The header of an IKE message (RFC 7296, 3.1), and the start of its encrypted payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct IkeHeader {
     pub spi_i: u64,
@@ -173,9 +173,9 @@ pub struct IkeHeader {
     pub from_initiator: bool,
     pub is_response: bool,
     pub message_id: u32,
-    /// The first eight octets of the encrypted payload, its IV or the beginning of it.
+    /// The first eight octets of the encrypted payload: all or part of its IV.
     pub iv: Option<u64>,
-    /// Of an encrypted fragment (RFC 7383), else 0.
+    /// The number of an encrypted fragment (RFC 7383), otherwise 0.
     pub fragment: u16,
 }
 
@@ -223,7 +223,7 @@ impl IkeHeader {
     }
 }
 
-/// The SPI and the sequence number of an ESP packet.
+/// Returns the SPI and the sequence number of an ESP packet.
 pub fn esp_header(esp: &[u8]) -> Option<(u32, u32)> {
     let word = |at: usize| Some(u32::from_be_bytes(esp.get(at..at + 4)?.try_into().ok()?));
     Some((word(0)?, word(4)?))
@@ -240,7 +240,7 @@ pub(crate) mod made {
     pub fn esp(at_us: u64, spi: u32, seq: u32, iv: u64, body: &[u8]) -> Packet {
         let head = [spi.to_be_bytes(), seq.to_be_bytes()].concat();
         let esp = [head, iv.to_be_bytes().to_vec(), body.to_vec()].concat();
-        Packet { at_us, source: US, destination: PEER, what: What::Esp(esp), via: 0 }
+        Packet { at_us, source: US, destination: PEER, payload: Payload::Esp(esp), via: 0 }
     }
 
     pub fn ike(at_us: u64, exchange: u8, flags: u8, message_id: u32, iv: u64, body: &[u8]) -> Packet {
@@ -253,7 +253,7 @@ pub(crate) mod made {
         message.extend(sk_length.to_be_bytes());
         message.extend(iv.to_be_bytes());
         message.extend(body);
-        Packet { at_us, source: US, destination: PEER, what: What::Ike(message), via: 0 }
+        Packet { at_us, source: US, destination: PEER, payload: Payload::Ike(message), via: 0 }
     }
 }
 
@@ -287,8 +287,8 @@ mod tests {
 
     #[test]
     fn finds_ike_esp_and_keepalives() {
-        let ike = match made::ike(0, IKE_AUTH, 0x20, 1, 3, &[1; 20]).what {
-            What::Ike(message) => message,
+        let ike = match made::ike(0, IKE_AUTH, 0x20, 1, 3, &[1; 20]).payload {
+            Payload::Ike(message) => message,
             other => panic!("{other:?}"),
         };
         let marked = [&[0; 4][..], &ike].concat();
@@ -298,10 +298,15 @@ mod tests {
         let path = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(path.path(), file(LINK_RAW, &frames)).unwrap();
         let packets = read(path.path()).unwrap();
-        let found: Vec<&What> = packets.iter().map(|packet| &packet.what).collect();
+        let found: Vec<&Payload> = packets.iter().map(|packet| &packet.payload).collect();
         assert_eq!(
             found,
-            [&What::Ike(ike.clone()), &What::Ike(ike.clone()), &What::Esp(esp.clone()), &What::Keepalive]
+            [
+                &Payload::Ike(ike.clone()),
+                &Payload::Ike(ike.clone()),
+                &Payload::Esp(esp.clone()),
+                &Payload::Keepalive
+            ]
         );
         assert_eq!(packets[1].at_us, 1_000_005);
         assert_eq!(esp_header(&esp), Some((256, 5)));
@@ -314,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recording_of_many_devices_says_where_a_frame_came_in() {
+    fn multi_device_capture_reports_ingress_interface() {
         let esp = [[0, 0, 1, 0], [0, 0, 0, 5], [9; 4]].concat();
         let cooked = |protocol: [u8; 2], device: u8, ip: &[u8]| {
             let head = [&protocol[..], &[0, 0, 0, 0, 0, device, 0, 1, 0, 6], &[2; 8]].concat();
@@ -327,16 +332,16 @@ mod tests {
         ];
         let path = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(path.path(), file(LINK_SLL2, &frames)).unwrap();
-        let found: Vec<(u32, What)> =
-            read(path.path()).unwrap().into_iter().map(|packet| (packet.via, packet.what)).collect();
-        assert_eq!(found, [(7, What::Esp(esp)), (9, What::Keepalive)]);
+        let found: Vec<(u32, Payload)> =
+            read(path.path()).unwrap().into_iter().map(|packet| (packet.via, packet.payload)).collect();
+        assert_eq!(found, [(7, Payload::Esp(esp)), (9, Payload::Keepalive)]);
     }
 
     #[test]
-    fn what_is_left_of_a_packet_that_was_cut_is_read() {
+    fn truncated_packet_is_parsed() {
         let ip = ipv4_udp(4500, &[[0, 0, 1, 0], [0, 0, 0, 5], [9; 4], [8; 4]].concat());
         let cut = |whole| packet(&Frame { at_us: 1, via: 0, ip: &ip[..ip.len() - 4], whole });
-        assert_eq!(cut(true), None, "its own length is wrong");
-        assert_eq!(cut(false).unwrap().what, What::Esp([[0, 0, 1, 0], [0, 0, 0, 5], [9; 4]].concat()));
+        assert_eq!(cut(true), None, "the length field exceeds the packet");
+        assert_eq!(cut(false).unwrap().payload, Payload::Esp([[0, 0, 1, 0], [0, 0, 0, 5], [9; 4]].concat()));
     }
 }

@@ -1,27 +1,27 @@
-//! S19: the control plane is one register. Each configuration that is put in force gets a revision, under the condition
-//! that a certain one was in force before.
+//! S19: the configuration behaves as one linearizable register. Each applied configuration gets a revision, on
+//! condition that a given revision was in force before.
 //!
-//! Written apart from the code that it judges, and exact: values only grow by one, so the only order that can explain what
-//! everybody saw is that of the revisions. Each change, read and refusal narrows the time in which a revision came about, and
-//! the history is linearizable (Herlihy and Wing, 1990) exactly if these times can follow each other. A search would not end
-//! for the thousands of operations of a run; on small histories the tests compare with one.
+//! The check is exact and independent of the code under test. Revisions grow by one, so their order is the only
+//! possible linearization. Each change, read and rejection narrows the interval in which a revision took effect, and
+//! the history is linearizable (Herlihy and Wing, 1990) exactly if these intervals can be ordered. A general search is
+//! too slow for the thousands of operations in a run; the tests compare against one on small histories.
 
 use std::collections::BTreeMap;
 
 use super::Report;
 
-/// One attempt to put a configuration in force. Times in microseconds since 1970.
+/// One attempt to apply a configuration. Times are in microseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
     pub by: String,
     pub from_us: u64,
     pub to_us: u64,
-    /// The condition: a revision that had been in force before this began.
+    /// The precondition: a revision that was in force before the attempt started.
     pub after: u64,
     pub outcome: Outcome,
 }
 
-/// One question for the revision in force, with its answer.
+/// One read of the revision in force, with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
     pub by: String,
@@ -32,70 +32,75 @@ pub struct Read {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// In force, with this revision.
+    /// Applied as this revision.
     Done(u64),
     /// A later revision was in force.
     Refused,
-    /// It may have come about, or may yet.
+    /// The change may have been applied, or may still be.
     Unknown,
 }
 
-/// When a revision has come about, as far as anybody can tell.
+/// The observed bounds on when a revision took effect.
 #[derive(Clone, Copy, Debug, Default)]
-struct Birth {
-    /// When its maker began. Where none has heard that it is one: the earliest of those who may be.
-    begun_us: Option<u64>,
+struct RevisionBounds {
+    /// The start of the attempt that created it. If none was acknowledged, the start of the earliest candidate.
+    started_us: Option<u64>,
     acknowledged: bool,
-    /// When somebody began who saw the one before it.
+    /// The latest start of a read that returned the previous revision.
     missed_us: u64,
-    /// When somebody had ended who knew of it.
+    /// The earliest end of an operation that observed it.
     seen_us: Option<u64>,
 }
 
-/// `first` was in force when it began, `last` is in the end.
+/// Checks a history that starts at revision `first` and ends at revision `last`.
 pub fn check(attempts: &[Attempt], reads: &[Read], first: u64, last: u64) -> Report {
     let mut violations = Vec::new();
-    let mut births: BTreeMap<u64, Birth> = BTreeMap::new();
+    let mut revisions: BTreeMap<u64, RevisionBounds> = BTreeMap::new();
     for attempt in attempts {
-        let birth = births.entry(attempt.after + 1).or_default();
+        let bounds = revisions.entry(attempt.after + 1).or_default();
         match attempt.outcome {
             Outcome::Done(revision) => {
-                if revision != attempt.after + 1 || revision <= first || birth.acknowledged {
-                    violations.push(format!("{attempt:?} was done, and its condition did not hold"));
+                if revision != attempt.after + 1 || revision <= first || bounds.acknowledged {
+                    violations.push(format!("{attempt:?} succeeded although its precondition did not hold"));
                     continue;
                 }
-                (birth.begun_us, birth.acknowledged) = (Some(attempt.from_us), true);
-                lower(&mut birth.seen_us, attempt.to_us);
+                (bounds.started_us, bounds.acknowledged) = (Some(attempt.from_us), true);
+                lower(&mut bounds.seen_us, attempt.to_us);
             }
-            Outcome::Refused => lower(&mut birth.seen_us, attempt.to_us),
-            Outcome::Unknown if birth.acknowledged => {}
-            Outcome::Unknown => lower(&mut birth.begun_us, attempt.from_us),
+            Outcome::Refused => lower(&mut bounds.seen_us, attempt.to_us),
+            Outcome::Unknown if bounds.acknowledged => {}
+            Outcome::Unknown => lower(&mut bounds.started_us, attempt.from_us),
         }
     }
     for read in reads {
         if read.revision < first {
             violations.push(format!("{read:?} is older than {first}"));
         }
-        lower(&mut births.entry(read.revision).or_default().seen_us, read.to_us);
-        let next = births.entry(read.revision + 1).or_default();
+        lower(&mut revisions.entry(read.revision).or_default().seen_us, read.to_us);
+        let next = revisions.entry(read.revision + 1).or_default();
         next.missed_us = next.missed_us.max(read.from_us);
     }
     let mut earliest_us = 0;
     for revision in first + 1..=last {
-        let Some(&Birth { begun_us: Some(begun_us), missed_us, seen_us, .. }) = births.get(&revision) else {
-            violations.push(format!("nobody has made revision {revision}"));
+        let Some(&RevisionBounds { started_us: Some(started_us), missed_us, seen_us, .. }) =
+            revisions.get(&revision)
+        else {
+            violations.push(format!("no attempt created revision {revision}"));
             continue;
         };
-        earliest_us = earliest_us.max(begun_us).max(missed_us);
+        earliest_us = earliest_us.max(started_us).max(missed_us);
         if let Some(seen_us) = seen_us.filter(|seen_us| *seen_us < earliest_us) {
-            violations
-                .push(format!("revision {revision} was there at {seen_us} us, and not yet at {earliest_us}"));
+            violations.push(format!(
+                "revision {revision} was observed at {seen_us} us, but was not in force before \
+                     {earliest_us}"
+            ));
         }
     }
-    let lost = births.range(last + 1..).filter(|(_, birth)| birth.seen_us.is_some());
-    violations
-        .extend(lost.map(|(revision, _)| format!("revision {revision} is lost: in the end it is {last}")));
-    Report { judged: (attempts.len() + reads.len()) as u64, violations }
+    let lost = revisions.range(last + 1..).filter(|(_, bounds)| bounds.seen_us.is_some());
+    violations.extend(
+        lost.map(|(revision, _)| format!("revision {revision} is lost: the final revision is {last}")),
+    );
+    Report { checked: (attempts.len() + reads.len()) as u64, violations }
 }
 
 fn lower(least: &mut Option<u64>, to: u64) {
@@ -118,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_register_may_do_passes() {
+    fn linearizable_history_passes() {
         let history = [
             attempt(0, 10, 1, Outcome::Done(2)),
             attempt(0, 12, 1, Outcome::Refused),
@@ -128,22 +133,22 @@ mod tests {
             attempt(50, 99, 5, Outcome::Unknown),
         ];
         for last in [5, 6] {
-            assert_eq!(check(&history, &[], 1, last), Report { judged: 6, violations: vec![] });
+            assert_eq!(check(&history, &[], 1, last), Report { checked: 6, violations: vec![] });
         }
     }
 
     #[test]
-    fn a_planted_fault_of_each_kind_is_caught() {
+    fn each_kind_of_violation_is_detected() {
         let done = attempt(0, 10, 1, Outcome::Done(2));
-        // Two have won, as with two leaders.
+        // Two attempts win, as with two leaders.
         assert_eq!(violations(&[done.clone(), attempt(5, 15, 1, Outcome::Done(2))], 2), 1);
-        // A condition that was not looked at.
+        // The precondition is ignored.
         assert_eq!(violations(&[done.clone(), attempt(20, 30, 1, Outcome::Done(3))], 2), 1);
         assert_eq!(violations(&[attempt(0, 10, 0, Outcome::Done(1))], 1), 1);
-        // An acknowledged one is lost: its revision is given again, or is not there in the end.
+        // An acknowledged revision is lost: it is assigned again, or is missing at the end.
         assert_eq!(violations(&[done.clone(), attempt(20, 30, 1, Outcome::Done(2))], 2), 1);
         assert_eq!(violations(std::slice::from_ref(&done), 1), 1);
-        // Time runs backwards, by one that is known and by one that is not.
+        // Revisions contradict real-time order, with an acknowledged attempt and with an unknown one.
         let later = attempt(10, 20, 2, Outcome::Done(3));
         assert_eq!(violations(&[attempt(50, 60, 1, Outcome::Done(2)), later], 3), 1);
         let history = [
@@ -153,12 +158,12 @@ mod tests {
             attempt(25, 30, 4, Outcome::Done(5)),
         ];
         assert_eq!(violations(&history, 5), 1);
-        // A revision out of nowhere.
+        // A revision that no attempt created.
         assert_eq!(violations(&[done, attempt(20, 30, 3, Outcome::Done(4))], 4), 1);
     }
 
     #[test]
-    fn planted_reads_and_refusals_are_caught() {
+    fn inconsistent_reads_and_refusals_are_detected() {
         let read = |from_us, revision| Read { by: "edge-1".into(), from_us, to_us: from_us + 5, revision };
         let made = attempt(10, 20, 1, Outcome::Done(2));
         for (refused, reads, holds) in [
@@ -174,7 +179,7 @@ mod tests {
         }
     }
 
-    /// An operation is the condition of a change, or none for a read.
+    /// The reference register. An operation is a change's precondition, or `None` for a read.
     #[derive(Clone)]
     struct Register(u64);
 
@@ -193,32 +198,35 @@ mod tests {
         }
     }
 
-    /// What stateright says, which tries every order.
+    /// Checks linearizability with stateright, which tries every order.
     fn is_linearizable(attempts: &[Attempt], reads: &[Read], last: u64) -> bool {
         let changes = attempts.iter().map(|it| (it.from_us, it.to_us, Some(it.after), it.outcome));
         let reads = reads.iter().map(|it| (it.from_us, it.to_us, None, Outcome::Done(it.revision)));
         let all: Vec<_> =
             changes.chain(reads).chain([(u64::MAX, u64::MAX, None, Outcome::Done(last))]).collect();
-        let mut moments: Vec<_> =
-            all.iter().enumerate().flat_map(|(who, it)| [(it.0, false, who), (it.1, true, who)]).collect();
+        let mut moments: Vec<_> = all
+            .iter()
+            .enumerate()
+            .flat_map(|(thread, it)| [(it.0, false, thread), (it.1, true, thread)])
+            .collect();
         moments.sort();
         let mut tester = LinearizabilityTester::new(Register(1));
-        for (_, ends, who) in moments {
-            let (.., asked, outcome) = all[who];
+        for (_, ends, thread) in moments {
+            let (.., operation, outcome) = all[thread];
             if !ends {
-                tester.on_invoke(who, asked).unwrap();
+                tester.on_invoke(thread, operation).unwrap();
             } else if outcome != Outcome::Unknown {
-                tester.on_return(who, outcome).unwrap();
+                tester.on_return(thread, outcome).unwrap();
             }
         }
         tester.is_consistent()
     }
 
     #[test]
-    fn a_search_of_all_orders_says_the_same() {
+    fn checker_agrees_with_exhaustive_search() {
         let mut rng = SeededRng::new(1);
         let mut below = |end: u64| rng.u64() % end;
-        let mut verdicts = [0, 0];
+        let mut results = [0, 0];
         for _ in 0..50_000 {
             let (mut attempts, mut reads, last) = (Vec::new(), Vec::new(), 1 + below(4));
             for _ in 0..2 + below(5) {
@@ -232,8 +240,8 @@ mod tests {
             }
             let ours = check(&attempts, &reads, 1, last).violations.is_empty();
             assert_eq!(ours, is_linearizable(&attempts, &reads, last), "{attempts:?} {reads:?} {last}");
-            verdicts[usize::from(ours)] += 1;
+            results[usize::from(ours)] += 1;
         }
-        assert!(verdicts.iter().all(|count| *count > 2_000), "{verdicts:?}");
+        assert!(results.iter().all(|count| *count > 2_000), "{results:?}");
     }
 }

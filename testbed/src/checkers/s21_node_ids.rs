@@ -1,31 +1,33 @@
-//! S21: a node id is given once. It belongs to one name for ever; a node that comes back on a new disk has a higher one; and who
-//! has seen an id go never sees it again.
+//! S21: a node id is assigned only once. It belongs to one name forever, a node that returns with a new disk gets a
+//! higher id, and a removed id never reappears in a node's view.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Report;
-use super::history::{Absence, Page, stretches};
+use super::history::{Absence, MembersReport, uninterrupted_runs};
 
-/// Judges every list of members that a node gave.
-pub fn check(pages: &[Page], absences: &[Absence]) -> Report {
+/// Checks every member list that a node reported.
+pub fn check(history: &[MembersReport], absences: &[Absence]) -> Report {
     let mut report = Report::default();
     let mut names: BTreeMap<u64, &str> = BTreeMap::new();
-    for member in pages.iter().flat_map(|page| &page.members) {
-        report.judged += 1;
+    for member in history.iter().flat_map(|entry| &entry.members) {
+        report.checked += 1;
         let name = names.entry(member.id).or_insert(&member.name);
         if *name != member.name {
             report.violations.push(format!("node {} is {name} and {}", member.id, member.name));
         }
     }
-    let nodes: BTreeSet<&str> = pages.iter().map(|page| page.by.as_str()).collect();
+    let nodes: BTreeSet<&str> = history.iter().map(|entry| entry.node.as_str()).collect();
     for by in nodes {
-        for stretch in stretches(pages, by, absences) {
+        for run in uninterrupted_runs(history, by, absences) {
             let (mut here, mut gone) = (BTreeSet::new(), BTreeSet::new());
-            for page in stretch {
-                let now: BTreeSet<u64> = page.members.iter().map(|member| member.id).collect();
+            for entry in run {
+                let now: BTreeSet<u64> = entry.members.iter().map(|member| member.id).collect();
                 gone.extend(here.difference(&now));
                 let back = gone.intersection(&now).copied();
-                report.violations.extend(back.map(|id| format!("{by}: node {id} was gone and is back")));
+                report
+                    .violations
+                    .extend(back.map(|id| format!("{by}: node {id} reappeared after its removal")));
                 here = now;
             }
         }
@@ -35,20 +37,41 @@ pub fn check(pages: &[Page], absences: &[Absence]) -> Report {
 
 #[cfg(test)]
 mod tests {
-    use super::super::history::made::page;
+    use super::super::history::made::members_report;
     use super::*;
 
     #[test]
-    fn planted_returns_are_caught() {
+    fn reused_ids_are_detected() {
         let (a, b, new_b) = (("a", 1, 1), ("b", 2, 1), ("b", 9, 1));
-        for (pages, violations) in [
-            (vec![page("a", 1, &[a, b]), page("a", 2, &[a]), page("a", 3, &[a, new_b])], 0),
-            (vec![page("a", 1, &[a, b]), page("a", 2, &[a]), page("a", 3, &[a, b])], 1),
-            (vec![page("a", 1, &[a, b]), page("c", 2, &[a, ("d", 2, 1)])], 1),
+        for (history, violations) in [
+            (
+                vec![
+                    members_report("a", 1, &[a, b]),
+                    members_report("a", 2, &[a]),
+                    members_report("a", 3, &[a, new_b]),
+                ],
+                0,
+            ),
+            (
+                vec![
+                    members_report("a", 1, &[a, b]),
+                    members_report("a", 2, &[a]),
+                    members_report("a", 3, &[a, b]),
+                ],
+                1,
+            ),
+            (vec![members_report("a", 1, &[a, b]), members_report("c", 2, &[a, ("d", 2, 1)])], 1),
             // Another node may be behind.
-            (vec![page("a", 1, &[a, b]), page("a", 2, &[a]), page("c", 3, &[a, b])], 0),
+            (
+                vec![
+                    members_report("a", 1, &[a, b]),
+                    members_report("a", 2, &[a]),
+                    members_report("c", 3, &[a, b]),
+                ],
+                0,
+            ),
         ] {
-            assert_eq!(check(&pages, &[]).violations.len(), violations, "{pages:?}");
+            assert_eq!(check(&history, &[]).violations.len(), violations, "{history:?}");
         }
     }
 }

@@ -1,11 +1,12 @@
-//! S5: numbers are skipped only as far as changes of owners need it, and an SA is replaced long before its last number.
+//! S5: sequence numbers are skipped only as far as owner changes require, and an SA is rekeyed long before its last
+//! number.
 //!
-//! A new owner begins behind all that was granted to the one before: what that one had left is lost. Its blocks are asked for
-//! in time, so it never has many.
+//! A new owner starts after everything granted to the previous one, whose unused numbers are lost. An owner requests
+//! blocks just in time, so it never holds many.
 //!
 //! ```text
-//!   ... sent by epoch 3 | left of its blocks | sent by epoch 4 ...
-//!                         └ `LEFT_MAX` blocks at most, for each change of owners
+//!   ... sent by epoch 3 | unused part of its blocks | sent by epoch 4 ...
+//!                         └ at most `UNUSED_BLOCKS_MAX` blocks per change of owner
 //! ```
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,55 +14,58 @@ use std::net::IpAddr;
 
 use super::Report;
 use super::i2_within_blocks::Grant;
-use super::pcap::{Packet, What, esp_header};
+use super::pcap::{Packet, Payload, esp_header};
 
-/// Blocks that an owner may leave unused: half of one, the next, and one more where that came so late that it asked again.
-const LEFT_MAX: u64 = 3;
+/// Blocks that an owner may leave unused: half of the current one, the next, and one more if a late grant made it
+/// repeat its request.
+const UNUSED_BLOCKS_MAX: u64 = 3;
 
-/// Numbers end at 2^32. A rekey is due at half of them; who sends after three quarters was not rekeyed.
+/// Sequence numbers end at 2^32, and a rekey is due at half of that. An SA that sends beyond three quarters was not
+/// rekeyed.
 const REKEYED_BEFORE: u32 = 3 << 30;
 
-/// Judges the ESP packets that left from `us` under an AEAD suite, by the blocks that the nodes told of.
+/// Checks the ESP packets sent from `us` with an AEAD suite against the logged blocks.
 pub fn check(grants: &[Grant], packets: &[Packet], us: IpAddr) -> Report {
     let blocks = largest_blocks(grants);
-    // By SPI and number: the epoch.
+    // The epoch, by SPI and sequence number.
     let mut sent: BTreeMap<(u32, u32), u32> = BTreeMap::new();
     for packet in packets.iter().filter(|packet| packet.source == us) {
-        let What::Esp(esp) = &packet.what else { continue };
+        let Payload::Esp(esp) = &packet.payload else { continue };
         if let (Some(place), Some(&[high, middle, low])) = (esp_header(esp), esp.get(8..11)) {
             sent.insert(place, u32::from_be_bytes([0, high, middle, low]));
         }
     }
-    let mut report = Report { judged: sent.len() as u64, ..Report::default() };
+    let mut report = Report { checked: sent.len() as u64, ..Report::default() };
     for ((&(spi, seq), &old), (&(next_spi, next), &new)) in sent.iter().zip(sent.iter().skip(1)) {
         let skipped = u64::from(next.saturating_sub(seq)).saturating_sub(1);
         if spi != next_spi || skipped == 0 {
             continue;
         }
         let changes = u64::from(new.saturating_sub(old)).max(1);
-        let most = blocks.get(&spi).copied().unwrap_or(0) * LEFT_MAX * changes;
+        let most = blocks.get(&spi).copied().unwrap_or(0) * UNUSED_BLOCKS_MAX * changes;
         if skipped > most {
             report.violations.push(format!(
-                "SPI {spi:08x}: {skipped} numbers are skipped after {seq}, from epoch {old} to {new}; {most} may be"
+                "SPI {spi:08x}: {skipped} numbers are skipped after {seq}, from epoch {old} to {new}; \
+                 the limit is {most}"
             ));
         }
     }
     let late = sent.keys().filter(|(_, seq)| *seq >= REKEYED_BEFORE);
     let highest: BTreeMap<u32, u32> = late.copied().collect();
-    let worn =
+    let overdue =
         highest.iter().map(|(spi, seq)| format!("SPI {spi:08x} sends number {seq} and is not rekeyed"));
-    report.violations.extend(worn);
+    report.violations.extend(overdue);
     report
 }
 
-/// The largest block of each SPI. Within an epoch a block grows at its end; each step counts as one.
+/// Returns the largest block of each SPI. Each extension of a block within an epoch counts as a separate block.
 fn largest_blocks(grants: &[Grant]) -> HashMap<u32, u64> {
-    let mut told: Vec<(u32, u32, u64, u64)> =
+    let mut logged: Vec<(u32, u32, u64, u64)> =
         grants.iter().map(|grant| (grant.spi, grant.epoch, grant.last, grant.first)).collect();
-    told.sort_unstable();
+    logged.sort_unstable();
     let mut largest: HashMap<u32, u64> = HashMap::new();
     let mut before = None;
-    for (spi, epoch, last, first) in told {
+    for (spi, epoch, last, first) in logged {
         let begins = match before {
             Some((known, last)) if known == (spi, epoch) => last + 1,
             _ => first,
@@ -87,17 +91,17 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_one_step_of_its_growth() {
-        let told = [grant(1, 1, 10), grant(1, 1, 30), grant(1, 1, 10), grant(2, 31, 40), grant(3, 41, 40)];
-        assert_eq!(largest_blocks(&told), HashMap::from([(256, 20)]));
+    fn each_extension_counts_as_one_block() {
+        let logged = [grant(1, 1, 10), grant(1, 1, 30), grant(1, 1, 10), grant(2, 31, 40), grant(3, 41, 40)];
+        assert_eq!(largest_blocks(&logged), HashMap::from([(256, 20)]));
     }
 
     #[test]
-    fn planted_leaps_are_caught() {
+    fn excessive_skips_are_detected() {
         let grants = [grant(1, 1, 10), grant(1, 1, 20), grant(2, 21, 30), grant(4, 41, 50)];
         for (packets, wrong) in [
             (vec![sent(1, 1), sent(1, 2), sent(1, 2), sent(2, 21), sent(4, 41)], None),
-            // Thirty are left of three blocks of ten, and one more.
+            // Three blocks of ten allow 30 skipped numbers, but not 31.
             (vec![sent(1, 1), sent(2, 32)], None),
             (vec![sent(1, 1), sent(2, 33)], Some("31 numbers are skipped after 1, from epoch 1 to 2")),
             (vec![sent(2, 1), sent(4, 62)], None),
@@ -107,7 +111,7 @@ mod tests {
             (vec![sent(1, REKEYED_BEFORE)], Some("is not rekeyed")),
         ] {
             let report = check(&grants, &packets, made::US);
-            assert!(report.judged > 0);
+            assert!(report.checked > 0);
             match wrong {
                 None => assert_eq!(report.violations, Vec::<String>::new()),
                 Some(wrong) => {

@@ -1,28 +1,28 @@
-//! S6 and S7: message IDs (RFC 7296, 2.2 and 2.3), also over takeovers. Requests of ours follow each other without a gap, and
-//! none comes back once the next one has left; a response of ours answers a request that came in. That the same message is
-//! the same octets is I3.
+//! S6 and S7: message IDs (RFC 7296, 2.2 and 2.3), including across takeovers. The gateway's requests are consecutive,
+//! none is repeated after the next was sent, and each of its responses matches a received request. I3 checks that
+//! retransmissions are identical.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use super::Report;
-use super::pcap::{IKE_SA_INIT, IkeHeader, Packet, What};
+use super::pcap::{IKE_SA_INIT, IkeHeader, Packet, Payload};
 
-/// Of one IKE SA, by its SPIs.
+/// The message IDs seen on one IKE SA.
 #[derive(Debug, Default)]
 struct Exchanges {
-    /// The last request of ours.
-    asked: Option<u32>,
-    /// Requests of the peer that were seen.
-    heard: BTreeSet<u32>,
+    /// The gateway's latest request.
+    last_request: Option<u32>,
+    /// The peer's requests.
+    peer_requests: BTreeSet<u32>,
 }
 
-/// Judges what left from `us`. What was under way when the recording began is taken as it is.
+/// Checks the messages sent from `us`. Exchanges in progress when the capture started are accepted.
 pub fn check(packets: &[Packet], us: IpAddr) -> Report {
     let mut sas: HashMap<(u64, u64), Exchanges> = HashMap::new();
     let mut report = Report::default();
     for packet in packets {
-        let What::Ike(message) = &packet.what else { continue };
+        let Payload::Ike(message) = &packet.payload else { continue };
         let Some(header) = IkeHeader::read(message).filter(|header| header.exchange != IKE_SA_INIT) else {
             continue;
         };
@@ -30,18 +30,19 @@ pub fn check(packets: &[Packet], us: IpAddr) -> Report {
         let sa = sas.entry((spi_i, spi_r)).or_default();
         if packet.source != us {
             if !is_response {
-                sa.heard.insert(id);
+                sa.peer_requests.insert(id);
             }
             continue;
         }
-        report.judged += 1;
+        report.checked += 1;
         let wrong = if is_response {
-            let before = sa.heard.first().is_none_or(|first| id < *first);
-            (!before && !sa.heard.contains(&id)).then(|| "answers what nobody asked".to_owned())
+            let before = sa.peer_requests.first().is_none_or(|first| id < *first);
+            (!before && !sa.peer_requests.contains(&id)).then(|| "is a response without a request".to_owned())
         } else {
-            let asked = *sa.asked.get_or_insert(id);
-            sa.asked = Some(asked.max(id));
-            (id != asked && id != asked + 1).then(|| format!("is a request that follows {asked}"))
+            let last_request = *sa.last_request.get_or_insert(id);
+            sa.last_request = Some(last_request.max(id));
+            (id != last_request && id != last_request + 1)
+                .then(|| format!("is a request that follows {last_request}"))
         };
         if let Some(wrong) = wrong {
             report.violations.push(format!("message {id} of {spi_i:016x} {wrong}"));
@@ -67,14 +68,14 @@ mod tests {
     }
 
     #[test]
-    fn planted_jumps_and_stray_replies_are_caught() {
+    fn id_gaps_and_stray_responses_are_detected() {
         for (packets, wrong) in [
             (vec![ours(0, 3), ours(0, 4), ours(0, 4), ours(0, 5)], None),
             (vec![ours(REPLY, 7), theirs(8), ours(REPLY, 8), theirs(8), ours(REPLY, 8)], None),
-            // A new owner that does not know what the one before has asked.
+            // A new owner repeats an old request of its predecessor.
             (vec![ours(0, 3), ours(0, 4), ours(0, 3)], Some("follows 4")),
             (vec![ours(0, 3), ours(0, 5)], Some("follows 3")),
-            (vec![theirs(8), ours(REPLY, 8), ours(REPLY, 9)], Some("nobody asked")),
+            (vec![theirs(8), ours(REPLY, 8), ours(REPLY, 9)], Some("without a request")),
         ] {
             let report = check(&packets, made::US);
             match wrong {

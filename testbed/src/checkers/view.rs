@@ -1,29 +1,29 @@
-//! What somebody says exists: the client, or one of the nodes. The checkers of I4, I5 and I9 compare such lists.
+//! The SAs that the client or a node reports. The checkers of I4, I5 and I9 compare these views.
 
 use std::net::IpAddr;
 
-/// One IKE SA with its children.
+/// One IKE SA with its Child SAs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sa {
     /// The initiator's and the responder's SPI.
     pub ike: (u64, u64),
-    /// The SPIs of children: those that packets of the gateway carry.
+    /// The SPIs of the Child SAs, as they appear in the gateway's packets.
     pub children: Vec<u32>,
     pub peer: String,
     /// Inner addresses of the client.
     pub inner: Vec<IpAddr>,
 }
 
-/// A list and whose it is.
+/// A list of SAs and its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    pub whose: String,
+    pub source: String,
     pub sas: Vec<Sa>,
 }
 
 impl View {
-    pub fn new(whose: impl std::fmt::Display, sas: Vec<Sa>) -> View {
-        View { whose: whose.to_string(), sas }
+    pub fn new(source: impl std::fmt::Display, sas: Vec<Sa>) -> View {
+        View { source: source.to_string(), sas }
     }
 }
 

@@ -1,42 +1,42 @@
-//! Time as leases need it: how old a stamp is, in whole ticks.
+//! Time for the lease models: the age of a timestamp, in whole ticks.
 //!
 //! ```text
 //!   tick      0          1          2 and later
-//!   lease     |== valid ==|== valid ==|  lapsed                 the owner writes while its stamp is not older than LEASE
+//!   lease     |== valid ==|== valid ==|  expired                the owner writes while its stamp is not older than LEASE
 //!   wait      |           |           |== takeover allowed ==   the leader waits for LEASE + MARGIN
 //! ```
 //!
-//! A state holds ages and no clock, and all ages past the last one that matters are one: so time may run for ever in a
-//! finite model. Whole ticks lose nothing: every comparison is "at most" or "at least" a whole number, and then a run
-//! in real time exists only if one with its stamps rounded does, too (Henzinger, Manna, Pnueli: What good are digital
-//! clocks?, 1992). Clocks run at the same speed here; their real drift is what the margin pays for.
+//! A state holds ages instead of a clock, and all ages beyond the last relevant one are merged, so time can run forever
+//! in a finite model. Whole ticks lose no generality: every comparison is "at most" or "at least" a whole number, so a
+//! real-time run exists only if a run with rounded timestamps does (Henzinger, Manna, Pnueli: What good are digital
+//! clocks?, 1992). All clocks run at the same rate here; the margin covers their real drift.
 //!
-//! A pause is nothing special: any number of ticks in which a node does nothing.
+//! A pause needs no special handling: it is any number of ticks in which a node takes no step.
 
-/// How long an acknowledged probe lets the owner write, counted from its sending.
+/// How long an acknowledged probe lets the owner write, counted from when the probe was sent.
 const LEASE: u8 = 1;
-/// How much longer the leader waits.
+/// The leader's additional wait.
 const MARGIN: u8 = 1;
 
-/// How long ago something was.
+/// Ticks since an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Age(u8);
 
 impl Age {
     pub const NOW: Age = Age(0);
-    /// Also of what never was.
+    /// The maximum age, also used for events that never happened.
     pub const OLD: Age = Age(LEASE + MARGIN);
 
     pub fn tick(&mut self) {
         self.0 = (self.0 + 1).min(Self::OLD.0);
     }
 
-    /// A lease counted from this stamp is valid.
+    /// Returns whether a lease counted from this timestamp is valid.
     pub fn is_within_lease(self) -> bool {
         self.0 <= LEASE
     }
 
-    /// A lease counted from this stamp has lapsed on every clock.
+    /// Returns whether a lease counted from this timestamp has expired on every clock.
     pub fn is_past_margin(self) -> bool {
         self.0 >= LEASE + MARGIN
     }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_stamp_is_both_valid_and_waited_for() {
+    fn age_is_never_both_within_lease_and_past_margin() {
         let mut age = Age::NOW;
         for (valid, waited) in [(true, false), (true, false), (false, true), (false, true)] {
             assert_eq!((age.is_within_lease(), age.is_past_margin()), (valid, waited), "{age:?}");

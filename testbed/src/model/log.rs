@@ -1,28 +1,29 @@
-//! The replicated log, as far as the models need it: one committed sequence, which every node applies at its own pace.
+//! An abstraction of the replicated log: one committed sequence, which every node applies at its own pace.
 //!
 //! ```text
-//!   base ── command ── command ── command          committed by a majority, in this order, for ever
+//!   base ── command ── command ── command          committed by a majority, in this order, permanently
 //!                 ^ node 1      ^ nodes 0 and 2    each node sees the prefix that it has applied
 //! ```
 //!
-//! Raft itself is not modelled: it gives exactly this. What it does not give is in here: a node may lag behind by any
-//! number of commands, and a proposal may be lost, may come late, twice, or from a leader that was deposed long ago.
-//! Such proposals are not stored. Apply judges a proposal by the guards that it carries, so a late copy that apply
-//! accepts could as well have been proposed in this moment; the models let one commit whenever its guards hold, no
-//! matter who believes to lead. A rule that guards too little lets more commit: this is how the wrong variants work.
+//! Raft itself is not modelled, only this guarantee. The model includes what Raft does not guarantee: a node may lag by
+//! any number of commands, and a proposal may be lost, delayed, duplicated, or come from a long-deposed leader. Such
+//! proposals are not stored. Apply validates a proposal by the guards that it carries, so a late copy that is accepted
+//! could equally have been proposed at that moment. The models therefore commit a command whenever its guards hold,
+//! regardless of which node considers itself leader. A weaker guard lets more commands commit, which is how the
+//! variants work.
 //!
-//! Refused commands change nothing and are left out. What all nodes have applied is folded into `base`: runs that
-//! differ in their past only are one state.
+//! Refused commands change nothing and are omitted. Commands that all nodes have applied are folded into `base`, so
+//! runs that differ only in their past reach the same state.
 
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// Nodes of the models; all are voters.
+/// Number of nodes in the models. All are voters.
 pub const NODES: usize = 3;
 
 pub type Node = usize;
 
-/// What the commands build.
+/// A replicated state machine.
 pub trait Replicated: Clone + Debug + Eq + Hash {
     type Command: Clone + Debug + Eq + Hash;
 
@@ -41,12 +42,12 @@ impl<R: Replicated> Log<R> {
         Log { base, tail: Vec::new(), applied: [0; NODES] }
     }
 
-    /// The state as of the last committed command.
+    /// Returns the state as of the last committed command.
     pub fn committed(&self) -> R {
         self.prefix(self.tail.len())
     }
 
-    /// The state as this node has applied it.
+    /// Returns the state that `node` has applied.
     pub fn seen_by(&self, node: Node) -> R {
         self.prefix(self.applied[node])
     }
@@ -55,28 +56,28 @@ impl<R: Replicated> Log<R> {
         self.tail.push(command);
     }
 
-    /// What the node would apply next.
+    /// Returns the command that `node` would apply next.
     pub fn next(&self, node: Node) -> Option<&R::Command> {
         self.tail.get(self.applied[node])
     }
 
     pub fn apply_next(&mut self, node: Node) {
-        assert!(self.applied[node] < self.tail.len(), "only what is committed is applied");
+        assert!(self.applied[node] < self.tail.len(), "only committed commands are applied");
         self.applied[node] += 1;
     }
 
-    /// The node lags behind no longer.
+    /// Marks all committed commands as applied on `node`.
     pub fn catch_up(&mut self, node: Node) {
         self.applied[node] = self.tail.len();
     }
 
-    /// True when `ahead` has applied all that `node` has, up to the last command there that `matters`.
-    pub fn knows(&self, ahead: Node, node: Node, matters: impl Fn(&R::Command) -> bool) -> bool {
+    /// Returns whether `ahead` has applied the last command that `node` has applied and that `matters`.
+    pub fn is_up_to_date(&self, ahead: Node, node: Node, matters: impl Fn(&R::Command) -> bool) -> bool {
         let last = self.tail[..self.applied[node]].iter().rposition(matters);
         last.is_none_or(|index| self.applied[ahead] > index)
     }
 
-    /// A restarted node reads its log again.
+    /// Makes a restarted node replay its log.
     pub fn replay(&mut self, node: Node) {
         self.applied[node] = 0;
     }
@@ -85,7 +86,7 @@ impl<R: Replicated> Log<R> {
         (&self.base, &self.tail, &self.applied)
     }
 
-    /// Folds what all have applied.
+    /// Folds the commands that all nodes have applied into `base`.
     pub fn fold(&mut self) {
         let all = self.applied.into_iter().min().unwrap_or(0);
         for command in self.tail.drain(..all) {
@@ -94,7 +95,7 @@ impl<R: Replicated> Log<R> {
         self.applied.iter_mut().for_each(|applied| *applied -= all);
     }
 
-    /// Gives nodes other names.
+    /// Returns the log with the nodes permuted.
     pub fn renamed(
         &self,
         base: impl Fn(&R) -> R,

@@ -1,26 +1,27 @@
-//! Who may write, with which numbers, and whose decision counts: the protocol as a model, every reachable state visited.
+//! Exhaustive models of the protocol that decides which node may send, with which numbers, and whose decisions commit.
 //!
 //! ```text
-//!   takeover    leases, promises, pardons, the wait       I6   time matters, numbers do not
+//!   takeover    leases, fence grants, unfencing, wait     I6   models time, not numbers
 //!     membership  the same while the voters change        I6
-//!   moves       planned moves: open, close, tell          I7   packets matter, time does not
-//!   ownership   epochs and incarnations at apply          I6   numbers matter, time does not
+//!   moves       planned moves: open, close, report        I7   models packets, not time
+//!   ownership   epochs and incarnations at apply          I6   models numbers, not time
 //!     numbers     blocks, IVs                             I1 I2
 //!     records     revisions, sealed replies               I1 I3
-//!   restore     marks and eras when disks go back         I1   Raft matters, time does not
+//!   restore     high-water marks and eras after restores  I1   models Raft, not time
 //!   log         one committed sequence, applied at each node's own pace
 //!   lease       time, as ages in whole ticks
-//!   variants    each rule left out, and the property that then fails
-//!   report      explores, and says what was found
+//!   variants    each rule disabled, and the property that then fails
+//!   report      runs the checker and prints its results
 //! ```
 //!
-//! **Why several models are enough.** What `ownership` shows holds with no lease at all, so with any lease. What `takeover`
-//! and `membership` show reads no number and no record. `moves` takes from them that a deposed owner is silent, and from
-//! `ownership` that an epoch has one owner. A state of the whole is a state of each, and no property needs two.
+//! **Why separate models suffice.** The results of `ownership` hold without any lease, and therefore with any lease.
+//! The results of `takeover` and `membership` depend on no sequence number or record. `moves` assumes their result that
+//! a deposed owner has stopped sending, and the result of `ownership` that an epoch has one owner. Every state of the
+//! whole system maps to a state of each model, and no property spans two.
 //!
-//! The first two have three nodes, two segments and three epochs, crashes with restarts, lost, late and repeated messages,
-//! and any number of would-be leaders. `cargo model` goes as far as `Extent::Full`; the tests stay below it, and are as
-//! exhaustive within their bounds.
+//! The first two have three nodes, two segments and three epochs, crashes with restarts, lost, late and duplicated
+//! messages, and any number of would-be leaders. `cargo model` uses `Extent::Full`; the tests use smaller bounds, and
+//! are equally exhaustive within them.
 
 pub mod lease;
 pub mod log;
@@ -37,22 +38,22 @@ pub mod variants;
 use membership::Membership;
 use moves::Moves;
 use ownership::Ownership;
-use report::{Explored, Failed};
+use report::{Exploration, VariantResult};
 use restore::Restore;
 use takeover::Takeover;
-use variants::{OF_MEMBERSHIP, OF_MOVES, OF_MOVES_SEEN_BY_ALL, OF_OWNERSHIP, OF_RESTORE, OF_TAKEOVER, Rule};
+use variants::{OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RESTORE, OF_TAKEOVER, Rule};
 
-/// How far to go.
+/// The size of the exploration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// What the tests explore.
+    /// The bounds of the tests.
     Small,
-    /// More restarts, revisions and blocks, in minutes.
+    /// More restarts, revisions and blocks; takes minutes.
     Full,
 }
 
-/// Explores the right protocol; in the order of the table that is printed.
-pub fn right(extent: Extent) -> impl Iterator<Item = Explored> {
+/// Explores the correct protocol, in the order of the printed table.
+pub fn explore_protocol(extent: Extent) -> impl Iterator<Item = Exploration> {
     let takeovers = takeovers(extent).into_iter().map(|(name, bounds)| {
         report::explore(name, bounds.to_string(), Takeover { without: None, bounds, named: false })
     });
@@ -76,10 +77,10 @@ pub fn right(extent: Extent) -> impl Iterator<Item = Explored> {
     takeovers.chain(memberships).chain(moves).chain(ownerships).chain(restores)
 }
 
-/// Looks for the shortest run that shows what is wrong without each rule.
-pub fn wrong() -> impl Iterator<Item = Failed> {
+/// Finds the shortest counterexample for each disabled rule.
+pub fn explore_variants() -> impl Iterator<Item = VariantResult> {
     let takeover =
-        takeover::Bounds { epochs: 3, restarts: 1, pardons: 1, moves: true, elections: 1, pauses: false };
+        takeover::Bounds { epochs: 3, restarts: 1, unfences: 1, moves: true, elections: 1, pauses: false };
     let ownership = ownership::Bounds {
         segments: 1,
         epochs: 3,
@@ -89,51 +90,54 @@ pub fn wrong() -> impl Iterator<Item = Failed> {
         revisions: 1,
         decisions: 2,
     };
-    let takeovers = OF_TAKEOVER.iter().map(move |wrong| {
-        report::shortest(wrong, Takeover { without: Some(wrong.without), bounds: takeover, named: true })
+    let takeovers = OF_TAKEOVER.iter().map(move |variant| {
+        report::shortest(variant, Takeover { without: Some(variant.without), bounds: takeover, named: true })
     });
-    let ownerships = OF_OWNERSHIP.iter().map(move |wrong| {
-        report::shortest(wrong, Ownership { without: Some(wrong.without), bounds: ownership, named: true })
+    let ownerships = OF_OWNERSHIP.iter().map(move |variant| {
+        report::shortest(
+            variant,
+            Ownership { without: Some(variant.without), bounds: ownership, named: true },
+        )
     });
-    let memberships = OF_MEMBERSHIP.iter().map(|wrong| {
+    let memberships = OF_MEMBERSHIP.iter().map(|variant| {
         let bounds = membership::Bounds { changes: 1 };
-        report::shortest(wrong, Membership { without: Some(wrong.without), bounds })
+        report::shortest(variant, Membership { without: Some(variant.without), bounds })
     });
-    let moves = |together: bool| {
-        let bounds = moves::Bounds { epochs: 3, crashes: 1, together };
-        move |wrong| report::shortest(wrong, Moves { without: Some(wrong.without), bounds })
+    let moves = |broadcast: bool| {
+        let bounds = moves::Bounds { epochs: 3, crashes: 1, broadcast };
+        move |variant| report::shortest(variant, Moves { without: Some(variant.without), bounds })
     };
-    let moved = OF_MOVES.iter().map(moves(false)).chain(OF_MOVES_SEEN_BY_ALL.iter().map(moves(true)));
-    let restores = OF_RESTORE.iter().map(|wrong| {
+    let moved = OF_MOVES.iter().map(moves(false)).chain(OF_MOVES_BROADCAST.iter().map(moves(true)));
+    let restores = OF_RESTORE.iter().map(|variant| {
         let one_era = restore::Bounds { entries: 2, elections: 1, eras: 0, faults: 1, copies: 0 };
-        let bounds = match wrong.without {
+        let bounds = match variant.without {
             Rule::EraUnique | Rule::DivergedLogWiped => restore::Bounds { elections: 0, eras: 1, ..one_era },
-            Rule::BallotEndsWithLink => restore::Bounds { entries: 3, eras: 1, ..one_era },
+            Rule::RequestEndsWithLink => restore::Bounds { entries: 3, eras: 1, ..one_era },
             _ => one_era,
         };
-        report::shortest(wrong, Restore { without: Some(wrong.without), bounds })
+        report::shortest(variant, Restore { without: Some(variant.without), bounds })
     });
     takeovers.chain(memberships).chain(moved).chain(ownerships).chain(restores)
 }
 
-/// `cargo model`: true when the protocol holds and each rule is needed.
+/// Runs `cargo model`. Returns true if the protocol holds and each rule is needed.
 pub fn run(extent: Extent) -> bool {
     let mut good = true;
-    for explored in right(extent) {
+    for explored in explore_protocol(extent) {
         println!("{explored}");
         good &= explored.holds();
     }
-    println!("Each rule left out, and a shortest run that shows why it is there\n");
-    for failed in wrong() {
+    println!("Each rule disabled, with a shortest counterexample\n");
+    for failed in explore_variants() {
         println!("{failed}");
-        good &= failed.run.is_some();
+        good &= failed.trace.is_some();
     }
     good
 }
 
 fn takeovers(extent: Extent) -> Vec<(&'static str, takeover::Bounds)> {
     let base =
-        takeover::Bounds { epochs: 3, restarts: 0, pardons: 1, moves: false, elections: 0, pauses: false };
+        takeover::Bounds { epochs: 3, restarts: 0, unfences: 1, moves: false, elections: 0, pauses: false };
     let restarts = match extent {
         Extent::Small => 1,
         Extent::Full => 2,
@@ -151,7 +155,7 @@ fn moves(extent: Extent) -> [moves::Bounds; 2] {
         Extent::Small => 3,
         Extent::Full => 4,
     };
-    [false, true].map(|together| moves::Bounds { epochs, crashes: if together { 0 } else { 1 }, together })
+    [false, true].map(|broadcast| moves::Bounds { epochs, crashes: if broadcast { 0 } else { 1 }, broadcast })
 }
 
 fn ownerships(extent: Extent) -> Vec<(&'static str, ownership::Bounds)> {
@@ -207,8 +211,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_protocol_holds() {
-        for explored in right(Extent::Small) {
+    fn protocol_satisfies_all_properties() {
+        for explored in explore_protocol(Extent::Small) {
             println!("{explored}");
             assert!(explored.holds(), "{explored}");
         }
@@ -216,9 +220,9 @@ mod tests {
 
     #[test]
     fn every_rule_is_needed() {
-        for failed in wrong() {
+        for failed in explore_variants() {
             println!("{failed}");
-            assert!(failed.run.is_some(), "nothing fails although {}", failed.instead);
+            assert!(failed.trace.is_some(), "nothing fails although {}", failed.instead);
         }
     }
 }

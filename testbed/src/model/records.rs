@@ -1,93 +1,94 @@
-//! One IKE SA for each segment: decisions on a revision of its record, of which one counts, and the sealed replies.
+//! One IKE SA per segment: competing decisions on a revision of its record, of which one commits, and the sealed
+//! replies.
 //!
 //! ```text
-//!   decide on revision r ─> proposal ──(lost, late, twice)──> apply: epoch, incarnation and revision still so? ─> r + 1
-//!          │ the outcome stays unknown: decide anew                          │
+//!   decide on revision r ─> proposal ──(lost, late, twice)──> apply: epoch, incarnation and revision match? ─> r + 1
+//!          │ the outcome stays unknown: decide again                         │
 //!          v                                                                 v
-//!   another proposal on r ───────────────────────────────────> refused      the reply leaves, and may be repeated
+//!   another proposal on r ───────────────────────────────────> refused      the reply is sent, and may be resent
 //! ```
 //!
-//! Proposals are on their way from the decision on until they can count no more; each may be committed at any time, also
-//! after its owner has given up waiting, has crashed, or was deposed.
+//! A proposal is in flight from the decision until apply can no longer accept it. It may be committed at any time, even
+//! after its owner has stopped waiting, crashed, or been deposed.
 
 use super::numbers::Ivs;
 use super::ownership::{Grant, Owner};
 
-/// Room for revisions; `Bounds` says how many are used.
+/// Capacity for revisions. `Bounds` sets how many are used.
 pub const REVISIONS_MAX: usize = 2;
 
-pub const ONE_COUNTS: &str = "I3  of two decisions on one revision at most one counts";
-pub const REPLY_COMMITTED: &str = "I3  a reply leaves after its commit, and only one";
+pub const ONE_ACCEPTED: &str = "I3  at most one decision per revision is accepted";
+pub const REPLY_COMMITTED: &str = "I3  only one reply is sent, and only after its commit";
 pub const SEALED_ONCE: &str = "I1  no IV seals two replies";
-pub const OLD_EPOCH_IS_VOID: &str = "I6  a decision of an older epoch changes nothing";
+pub const OLD_EPOCH_REJECTED: &str = "I6  a decision of an older epoch changes nothing";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Decision {
     pub by: Owner,
     pub epoch: u8,
-    /// That it was taken on.
+    /// The revision that the decision is based on.
     pub revision: u8,
-    /// Of the IV that seals its reply; tells decisions of one actor apart.
+    /// Counter of the IV that seals its reply. Distinguishes the decisions of one actor.
     pub counter: u8,
 }
 
-/// What the log says of the SA.
+/// The replicated state of the SA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Record {
     pub revision: u8,
-    counted: [Option<Decision>; REVISIONS_MAX],
+    accepted: [Option<Decision>; REVISIONS_MAX],
 }
 
-/// Proposals on their way, and what left the nodes.
+/// The proposals in flight and the replies sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Replies {
     pub proposed: Vec<Decision>,
-    left: [Option<Decision>; REVISIONS_MAX],
+    sent: [Option<Decision>; REVISIONS_MAX],
     ivs: Ivs,
-    two_count: bool,
+    two_accepted: bool,
     uncommitted: bool,
     old_epoch: bool,
 }
 
 impl Record {
-    pub fn count(&mut self, decision: Decision) {
+    pub fn accept(&mut self, decision: Decision) {
         self.revision = self.revision.max(decision.revision + 1);
-        self.counted[usize::from(decision.revision)] = Some(decision);
+        self.accepted[usize::from(decision.revision)] = Some(decision);
     }
 
-    pub fn counts(&self, decision: &Decision) -> bool {
-        self.counted[usize::from(decision.revision)] == Some(*decision)
+    pub fn has_accepted(&self, decision: &Decision) -> bool {
+        self.accepted[usize::from(decision.revision)] == Some(*decision)
     }
 
-    /// Whose reply answers a retransmission.
+    /// Returns the decision whose reply answers a retransmission.
     pub fn last(&self) -> Option<Decision> {
-        self.counted.into_iter().flatten().last()
+        self.accepted.into_iter().flatten().last()
     }
 }
 
 impl Replies {
-    /// The log is about to count this decision.
-    pub fn judge_commit(&mut self, decision: &Decision, record: &Record, grant: &Grant) {
-        self.two_count |=
-            record.counted[usize::from(decision.revision)].is_some_and(|other| other != *decision);
+    /// Checks a decision that is about to be committed.
+    pub fn check_commit(&mut self, decision: &Decision, record: &Record, grant: &Grant) {
+        self.two_accepted |=
+            record.accepted[usize::from(decision.revision)].is_some_and(|other| other != *decision);
         self.old_epoch |= grant.epoch != decision.epoch;
     }
 
-    /// A reply leaves. A repetition of the same octets is none of the wire's business.
-    pub fn leave(&mut self, decision: Decision, committed: &Record) {
-        let before = self.left[usize::from(decision.revision)].replace(decision);
+    /// Records a sent reply. A byte-identical retransmission is ignored.
+    pub fn record(&mut self, decision: Decision, committed: &Record) {
+        let before = self.sent[usize::from(decision.revision)].replace(decision);
         if before != Some(decision) {
-            self.ivs.leave(decision.epoch, decision.counter);
-            self.uncommitted |= before.is_some() || !committed.counts(&decision);
+            self.ivs.record(decision.epoch, decision.counter);
+            self.uncommitted |= before.is_some() || !committed.has_accepted(&decision);
         }
     }
 
-    pub fn has_left(&self, decision: &Decision) -> bool {
-        self.left[usize::from(decision.revision)] == Some(*decision)
+    pub fn was_sent(&self, decision: &Decision) -> bool {
+        self.sent[usize::from(decision.revision)] == Some(*decision)
     }
 
-    pub fn one_counts(&self) -> bool {
-        !self.two_count
+    pub fn at_most_one_accepted(&self) -> bool {
+        !self.two_accepted
     }
 
     pub fn are_committed(&self) -> bool {
@@ -98,21 +99,21 @@ impl Replies {
         !self.ivs.twice
     }
 
-    pub fn old_epoch_is_void(&self) -> bool {
+    pub fn old_epoch_is_rejected(&self) -> bool {
         !self.old_epoch
     }
 
-    /// Nodes get other names.
+    /// Applies a permutation of the nodes.
     pub fn rename(&mut self, name: impl Fn(Decision) -> Decision) {
         self.proposed.iter_mut().for_each(|decision| *decision = name(*decision));
         self.proposed.sort();
-        self.left = self.left.map(|left| left.map(&name));
+        self.sent = self.sent.map(|left| left.map(&name));
     }
 }
 
 impl Record {
-    /// Nodes get other names.
+    /// Applies a permutation of the nodes.
     pub fn rename(&mut self, name: impl Fn(Decision) -> Decision) {
-        self.counted = self.counted.map(|counted| counted.map(&name));
+        self.accepted = self.accepted.map(|counted| counted.map(&name));
     }
 }

@@ -1,184 +1,228 @@
-//! The rules of the protocol, and what breaks without each of them.
+//! The rules of the protocol, and the property that fails without each.
 //!
-//! A model is right with all rules. A wrong variant leaves one out, and must break the property that stands beside it:
-//! a rule that can be left out unnoticed is either not needed or not modelled.
+//! A model is correct with all rules. A variant disables one, and must then violate the property listed with it: a rule
+//! that can be disabled without effect is either unnecessary or not modelled.
 
 use super::{moves, numbers, records, restore, takeover};
 
-/// One rule of the protocol. DESIGN calls most of them by these words.
+/// One rule of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    // Of leases and takeovers.
+    // Leases and takeovers.
     LeaseFromSending,
     LeaseFromMajority,
     LeaderWaits,
-    PromiserNamed,
+    GranterNamed,
     OwnerNamed,
-    GoneNamed,
-    Standing,
-    HighestPromiseStays,
-    PromiseOutlivesAssign,
-    UptimeBoundsAgo,
-    OwnPromiseIsNone,
-    KnowsWhatWasTaken,
+    ExitNamesIncarnation,
+    GenerationNamed,
+    NewestFenceStays,
+    FenceOutlivesAssign,
+    UptimeBoundsAckAge,
+    OwnFenceIgnored,
+    OwnerAppliedLosses,
     CommittedFirst,
     ClosedStaysClosed,
-    // Of voters that change.
+    // Voter changes.
     VotersInClaim,
     VotersAcknowledge,
-    VotersPromise,
+    VotersGrantFence,
     VotersSettled,
     VotersNamed,
     LeaseFromEachSet,
-    PromisesFromEachSet,
+    FencesFromEachSet,
     FreshId,
     AppliedBeforeVoters,
-    // Of planned moves.
+    // Planned moves.
     HeldUntilOwned,
-    WatchedBeforeOpened,
+    TrackedBeforeOpened,
     OpenedBeforeClosed,
-    ToldIsOver,
-    LuggageOfOneEpoch,
-    // Of numbers and records.
+    CloseEndsEpoch,
+    StateBoundToEpoch,
+    // Sequence numbers and records.
     Blocks,
     IncarnationInGrant,
     EpochAtApply,
-    OneDecisionCounts,
+    OneDecisionAccepted,
     ReplyAfterCommit,
-    // Of restored disks.
+    // Restored disks.
     MarkOutsideDisk,
     VoteFromMark,
     LeadershipEndsAtStart,
     CandidateJoined,
     CandidateIntact,
     VoterJoined,
-    BallotReachesMark,
+    RequestReachesMark,
     FollowerJoined,
     LeaderConfirmed,
     MarkFromLeader,
     EraUnique,
-    BallotEndsWithLink,
+    RequestEndsWithLink,
     DivergedLogWiped,
 }
 
 /// The protocol without one rule.
 #[derive(Clone, Copy, Debug)]
-pub struct Wrong {
+pub struct Variant {
     pub without: Rule,
-    /// What is done instead.
+    /// The behaviour without the rule.
     pub instead: &'static str,
     /// The property that fails.
     pub breaks: &'static str,
 }
 
-const fn wrong(without: Rule, instead: &'static str, breaks: &'static str) -> Wrong {
-    Wrong { without, instead, breaks }
+const fn variant(without: Rule, instead: &'static str, breaks: &'static str) -> Variant {
+    Variant { without, instead, breaks }
 }
 
-pub const OF_TAKEOVER: [Wrong; 15] = [
-    wrong(Rule::LeaseFromSending, "the lease is counted from the receipt of the answer", takeover::SILENT),
-    wrong(
+pub const OF_TAKEOVER: [Variant; 15] = [
+    variant(
+        Rule::LeaseFromSending,
+        "the lease is counted from the receipt of the acknowledgement",
+        takeover::SILENT,
+    ),
+    variant(
         Rule::LeaseFromMajority,
         "the lease comes from the leader: a stale one extends it",
         takeover::SILENT,
     ),
-    wrong(
+    variant(
         Rule::LeaseFromMajority,
-        "the lease comes from the leader: an election silences",
+        "the lease comes from the leader: an election interrupts it",
         takeover::NOT_SILENCED,
     ),
-    wrong(Rule::LeaderWaits, "the leader does not wait after the promises", takeover::SILENT),
-    wrong(Rule::PromiserNamed, "Assign does not name the promisers' incarnations", takeover::SILENT),
-    wrong(Rule::OwnerNamed, "Assign does not name the incarnation promised about", takeover::SILENT),
-    wrong(Rule::GoneNamed, "who was seen to end counts as gone when it runs again", takeover::SILENT),
-    wrong(Rule::Standing, "Assign does not name the standing: a pardon does not stop it", takeover::SILENT),
-    wrong(Rule::HighestPromiseStays, "a late question replaces a newer promise", takeover::SILENT),
-    wrong(Rule::PromiseOutlivesAssign, "a promise ends when an Assign is applied", takeover::SILENT),
-    wrong(Rule::UptimeBoundsAgo, "a restarted voter says that it never acknowledged", takeover::SILENT),
-    wrong(Rule::OwnPromiseIsNone, "the owner's own promise counts", takeover::SILENT),
-    wrong(Rule::KnowsWhatWasTaken, "who has not applied a loss is acknowledged", takeover::SILENT),
-    wrong(Rule::CommittedFirst, "a voter acknowledges before its incarnation is committed", takeover::SILENT),
-    wrong(Rule::ClosedStaysClosed, "a segment closed for a move is opened again", takeover::SILENT),
+    variant(Rule::LeaderWaits, "the leader does not wait after the fence grants", takeover::SILENT),
+    variant(Rule::GranterNamed, "Assign does not name the granting voters' incarnations", takeover::SILENT),
+    variant(Rule::OwnerNamed, "Assign does not name the fenced incarnation", takeover::SILENT),
+    variant(
+        Rule::ExitNamesIncarnation,
+        "a node that was seen to exit counts as down after its restart",
+        takeover::SILENT,
+    ),
+    variant(
+        Rule::GenerationNamed,
+        "Assign does not name the fence generation: an unfence does not stop it",
+        takeover::SILENT,
+    ),
+    variant(Rule::NewestFenceStays, "a late request replaces a newer fence", takeover::SILENT),
+    variant(Rule::FenceOutlivesAssign, "a fence ends when an Assign is applied", takeover::SILENT),
+    variant(
+        Rule::UptimeBoundsAckAge,
+        "a restarted voter reports that it never acknowledged",
+        takeover::SILENT,
+    ),
+    variant(Rule::OwnFenceIgnored, "the owner's own fence grant counts", takeover::SILENT),
+    variant(
+        Rule::OwnerAppliedLosses,
+        "an owner that has not applied a loss is acknowledged",
+        takeover::SILENT,
+    ),
+    variant(
+        Rule::CommittedFirst,
+        "a voter acknowledges before its incarnation is committed",
+        takeover::SILENT,
+    ),
+    variant(Rule::ClosedStaysClosed, "a segment closed for a move is reopened", takeover::SILENT),
 ];
 
-pub const OF_MEMBERSHIP: [Wrong; 9] = [
-    wrong(Rule::VotersInClaim, "a voter acknowledges who goes by older voters", takeover::SILENT),
-    wrong(Rule::VotersAcknowledge, "an acknowledgement of who votes no more counts", takeover::SILENT),
-    wrong(Rule::VotersPromise, "a promise of who votes no more counts", takeover::SILENT),
-    wrong(Rule::VotersSettled, "the leader does not wait after a change of voters", takeover::SILENT),
-    wrong(Rule::VotersNamed, "Assign does not name the voters whose promises were counted", takeover::SILENT),
-    wrong(Rule::LeaseFromEachSet, "a majority of the old voters is enough for a lease", takeover::SILENT),
-    wrong(Rule::PromisesFromEachSet, "promises of a majority of the old voters are enough", takeover::SILENT),
-    wrong(
+pub const OF_MEMBERSHIP: [Variant; 9] = [
+    variant(
+        Rule::VotersInClaim,
+        "a voter acknowledges an owner that uses an older membership",
+        takeover::SILENT,
+    ),
+    variant(Rule::VotersAcknowledge, "an acknowledgement from a former voter counts", takeover::SILENT),
+    variant(Rule::VotersGrantFence, "a fence grant from a former voter counts", takeover::SILENT),
+    variant(Rule::VotersSettled, "the leader does not wait after a change of voters", takeover::SILENT),
+    variant(
+        Rule::VotersNamed,
+        "Assign does not name the voters whose fence grants were counted",
+        takeover::SILENT,
+    ),
+    variant(Rule::LeaseFromEachSet, "a majority of the old voters is enough for a lease", takeover::SILENT),
+    variant(
+        Rule::FencesFromEachSet,
+        "fence grants from a majority of the old voters are enough",
+        takeover::SILENT,
+    ),
+    variant(
         Rule::FreshId,
-        "who comes back under an old name keeps the id, and forgot the promise",
+        "a node that returns under an old name keeps the ID but has lost its fence",
         takeover::SILENT,
     ),
-    wrong(
+    variant(
         Rule::AppliedBeforeVoters,
-        "an owner goes by new voters before it applies its loss",
+        "an owner uses the new voters before it applies its loss",
         takeover::SILENT,
     ),
 ];
 
-pub const OF_MOVES: [Wrong; 3] = [
-    wrong(Rule::HeldUntilOwned, "the next owner forwards before the old one has closed", moves::ONCE),
-    wrong(Rule::ToldIsOver, "an owner that has told serves on", moves::ONCE),
-    wrong(Rule::LuggageOfOneEpoch, "what came along counts for whichever epoch begins next", moves::ONCE),
+pub const OF_MOVES: [Variant; 3] = [
+    variant(Rule::HeldUntilOwned, "the target forwards before the source has closed", moves::ONCE),
+    variant(Rule::CloseEndsEpoch, "an owner keeps serving after it has sent its replay state", moves::ONCE),
+    variant(Rule::StateBoundToEpoch, "migrated state is used for whichever epoch starts next", moves::ONCE),
 ];
 
-/// Where a packet comes once, to all nodes.
-pub const OF_MOVES_SEEN_BY_ALL: [Wrong; 2] = [
-    wrong(
-        Rule::WatchedBeforeOpened,
-        "the owner notes what it forwards after the next one opens",
+/// Variants for a packet that arrives once, at all nodes.
+pub const OF_MOVES_BROADCAST: [Variant; 2] = [
+    variant(
+        Rule::TrackedBeforeOpened,
+        "the source starts recording packets after the target opens",
         moves::ONCE,
     ),
-    wrong(Rule::OpenedBeforeClosed, "the owner closes before the next one has opened", moves::NOT_LOST),
+    variant(Rule::OpenedBeforeClosed, "the source closes before the target has opened", moves::NOT_LOST),
 ];
 
-pub const OF_OWNERSHIP: [Wrong; 5] = [
-    wrong(Rule::Blocks, "no blocks: the new owner starts at last seen + skip", numbers::NUMBERS_ONCE),
-    wrong(Rule::IncarnationInGrant, "a grant names epoch and node, not the incarnation", numbers::IVS_ONCE),
-    wrong(Rule::EpochAtApply, "the epoch is checked only when proposed", numbers::IVS_ONCE),
-    wrong(Rule::OneDecisionCounts, "two decisions on one revision count", records::ONE_COUNTS),
-    wrong(Rule::ReplyAfterCommit, "a reply leaves before its commit", records::REPLY_COMMITTED),
+pub const OF_OWNERSHIP: [Variant; 5] = [
+    variant(Rule::Blocks, "no blocks: the new owner starts at last seen + skip", numbers::NUMBERS_ONCE),
+    variant(Rule::IncarnationInGrant, "a grant names epoch and node, not the incarnation", numbers::IVS_ONCE),
+    variant(Rule::EpochAtApply, "the epoch is checked only when proposed", numbers::IVS_ONCE),
+    variant(Rule::OneDecisionAccepted, "two decisions on one revision are accepted", records::ONE_ACCEPTED),
+    variant(Rule::ReplyAfterCommit, "a reply is sent before its commit", records::REPLY_COMMITTED),
 ];
 
-pub const OF_RESTORE: [Wrong; 13] = [
-    wrong(Rule::MarkOutsideDisk, "the mark is restored with the disk", restore::NUMBERS_ONCE),
-    wrong(Rule::VoteFromMark, "a restored node forgets the vote in its mark", restore::NUMBERS_ONCE),
-    wrong(Rule::LeadershipEndsAtStart, "a restored leader goes on leading", restore::NUMBERS_ONCE),
-    wrong(Rule::CandidateJoined, "a node campaigns in an era that it has not joined", restore::NUMBERS_ONCE),
-    wrong(
+pub const OF_RESTORE: [Variant; 13] = [
+    variant(Rule::MarkOutsideDisk, "the mark is restored with the disk", restore::NUMBERS_ONCE),
+    variant(Rule::VoteFromMark, "a restored node forgets the vote in its mark", restore::NUMBERS_ONCE),
+    variant(Rule::LeadershipEndsAtStart, "a restored leader keeps leading", restore::NUMBERS_ONCE),
+    variant(
+        Rule::CandidateJoined,
+        "a node campaigns in an era that it has not joined",
+        restore::NUMBERS_ONCE,
+    ),
+    variant(
         Rule::CandidateIntact,
         "a node campaigns while its log ends before its mark",
         restore::NUMBERS_ONCE,
     ),
-    wrong(Rule::VoterJoined, "a node votes in an era that it has not joined", restore::NUMBERS_ONCE),
-    wrong(
-        Rule::BallotReachesMark,
-        "a voter compares a ballot with its log but not its mark",
+    variant(Rule::VoterJoined, "a node votes in an era that it has not joined", restore::NUMBERS_ONCE),
+    variant(
+        Rule::RequestReachesMark,
+        "a voter compares a vote request with its log but not its mark",
         restore::NUMBERS_ONCE,
     ),
-    wrong(
+    variant(
         Rule::FollowerJoined,
         "a node acknowledges a leader of an era that it has not joined",
         restore::NUMBERS_ONCE,
     ),
-    wrong(
+    variant(
         Rule::LeaderConfirmed,
         "a node joins a leader that no majority has confirmed",
         restore::NUMBERS_ONCE,
     ),
-    wrong(Rule::MarkFromLeader, "a joining node takes its own last entry as its mark", restore::NUMBERS_ONCE),
-    wrong(Rule::EraUnique, "an era is founded twice", restore::NUMBERS_ONCE),
-    wrong(
-        Rule::BallotEndsWithLink,
-        "a founding ballot is delivered after the voter's reboot",
+    variant(
+        Rule::MarkFromLeader,
+        "a joining node takes its own last entry as its mark",
         restore::NUMBERS_ONCE,
     ),
-    wrong(
+    variant(Rule::EraUnique, "an era is founded twice", restore::NUMBERS_ONCE),
+    variant(
+        Rule::RequestEndsWithLink,
+        "a founding vote request is delivered after the voter's reboot",
+        restore::NUMBERS_ONCE,
+    ),
+    variant(
         Rule::DivergedLogWiped,
         "a node truncates applied entries that a new era has lost",
         restore::APPLIED_STAYS,

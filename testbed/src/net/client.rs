@@ -1,7 +1,8 @@
-//! Our own initiator as a load: many clients that connect at once, or one with a device that carries traffic.
+//! The built-in initiator as a load generator: many concurrent clients, or one client with a TUN device that carries
+//! traffic.
 //!
-//! All clients of a crowd share one UDP socket and write to port 4500 from the first message on, as RFC 7296, 2.23
-//! allows; the initiator's SPI tells them apart. They pretend to be behind a NAT, so ESP travels in UDP.
+//! All clients of a pool share one UDP socket and send to port 4500 from the first message, as RFC 7296, 2.23 allows.
+//! They are identified by the initiator's SPI. They pretend to be behind a NAT, so ESP is UDP-encapsulated.
 //!
 //! ```text
 //!   4500 ─┬─ IKE ──> by SPI ──> Client::handle ──> replies
@@ -20,7 +21,7 @@ use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use crypto::rng::OsRng;
-use ipsec::client::{Certificates, Client, Config, Dialect, Event, Order, Output, Retransmit, User};
+use ipsec::client::{Certificates, Client, ClientCommand, Config, Dialect, Event, Output, Retransmit, User};
 use ipsec::datagram::Datagram;
 use ipsec::policy::{EspProposal, Identity, IkeProposal, Network, Selector};
 use ipsec::spec::{NON_ESP_MARKER, PORT_NAT_T};
@@ -45,29 +46,29 @@ pub const ESP: &str = "aes128gcm16";
 const SOCKET: u32 = 0;
 const DEVICE: u32 = 1;
 const DEVICE_NAME: &str = "bench0";
-/// As strongSwan's libipsec has it.
+/// The MTU that strongSwan's libipsec uses.
 const MTU: u16 = 1_400;
-/// How long a whole crowd may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for connecting or disconnecting a whole pool.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How the members of a crowd prove who they are: by pre-shared key, if nothing is said.
+/// The credentials of a pool's clients. The default is the pre-shared key.
 #[derive(Clone, Debug, Default)]
-pub struct Proof {
-    /// The name of all of them, where a certificate or a password is for one; else each has its own.
+pub struct ClientCredentials {
+    /// The identity of all clients, if a certificate or password requires one. Otherwise each has its own.
     pub name: Option<String>,
     pub certificates: Certificates,
     pub user: Option<User>,
 }
 
 /// Clients that share a socket.
-pub struct Crowd {
-    proof: Proof,
+pub struct ClientPool {
+    credentials: ClientCredentials,
     members: Vec<Member>,
     by_spi: HashMap<Spi, usize>,
-    /// Members whose timers matter: those that connect or disconnect.
+    /// Indexes of the members that are connecting or disconnecting, whose timers are polled.
     busy: Vec<usize>,
-    /// Requests that had to be sent again.
-    repeated: u64,
+    /// Number of retransmitted requests.
+    retransmissions: u64,
     socket: UdpSocket,
     device: Option<TunDevice>,
     poller: Poller,
@@ -80,37 +81,37 @@ pub struct Crowd {
 
 struct Member {
     client: Client,
-    begun: Instant,
-    /// From the first request to the answer that authenticates.
+    started: Instant,
+    /// Time from the first request to the final IKE_AUTH response.
     took: Option<Duration>,
 }
 
-/// What connecting a crowd came to.
+/// The results of `ClientPool::connect`.
 #[derive(Clone, Debug)]
-pub struct Connected {
-    /// From IKE_SA_INIT to the reply of IKE_AUTH, of each.
+pub struct ConnectStats {
+    /// Each client's time from IKE_SA_INIT to the IKE_AUTH response.
     pub took_ms: Vec<f64>,
     pub elapsed: Duration,
-    pub repeated: u64,
+    pub retransmissions: u64,
 }
 
-impl Crowd {
-    /// To be called inside the client's namespace.
-    pub fn open() -> Result<Crowd> {
-        Crowd::proving(Proof::default())
+impl ClientPool {
+    /// Creates a pool that uses the pre-shared key. Call it inside the client's namespace.
+    pub fn open() -> Result<ClientPool> {
+        ClientPool::with_credentials(ClientCredentials::default())
     }
 
-    /// The same with another proof.
-    pub fn proving(proof: Proof) -> Result<Crowd> {
+    /// Like `open`, with other credentials.
+    pub fn with_credentials(credentials: ClientCredentials) -> Result<ClientPool> {
         let socket = UdpSocket::open(local()).context("the client's socket")?;
         let poller = Poller::new()?;
         socket.fd().map_or(Ok(()), |fd| poller.add(fd, SOCKET))?;
-        Ok(Crowd {
-            proof,
+        Ok(ClientPool {
+            credentials,
             members: Vec::new(),
             by_spi: HashMap::new(),
             busy: Vec::new(),
-            repeated: 0,
+            retransmissions: 0,
             socket,
             device: None,
             poller,
@@ -122,41 +123,42 @@ impl Crowd {
         })
     }
 
-    /// Connects `count` more, `at_once` at any time; returns when all are up.
-    pub fn connect(&mut self, count: usize, at_once: usize) -> Result<Connected> {
-        let (begun, first) = (Instant::now(), self.members.len());
-        let repeated_before = self.repeated;
+    /// Connects `count` more clients, `concurrency` at a time. Returns when all are established.
+    pub fn connect(&mut self, count: usize, concurrency: usize) -> Result<ConnectStats> {
+        let (started, first) = (Instant::now(), self.members.len());
+        let repeated_before = self.retransmissions;
         loop {
-            while self.members.len() < first + count && self.busy.len() < at_once {
-                self.begin()?;
+            while self.members.len() < first + count && self.busy.len() < concurrency {
+                self.start_client()?;
             }
             if self.busy.is_empty() {
                 break;
             }
-            ensure!(begun.elapsed() < PATIENCE, "{} clients do not come up", self.busy.len());
-            self.turn(None)?;
+            ensure!(started.elapsed() < TIMEOUT, "{} clients did not connect", self.busy.len());
+            self.poll(None)?;
         }
-        let elapsed = begun.elapsed();
+        let elapsed = started.elapsed();
         let took = self.members[first..].iter().filter_map(|member| member.took);
-        Ok(Connected {
+        Ok(ConnectStats {
             took_ms: took.map(|took| took.as_secs_f64() * 1e3).collect(),
             elapsed,
-            repeated: self.repeated - repeated_before,
+            retransmissions: self.retransmissions - repeated_before,
         })
     }
 
-    /// Deletes all SAs; returns when the gateway has answered.
+    /// Deletes all SAs. Returns when the gateway has responded.
     pub fn disconnect(&mut self) -> Result {
-        const AT_ONCE: usize = 64;
-        let begun = Instant::now();
+        const CONCURRENCY: usize = 64;
+        let started = Instant::now();
         let mut waiting = 0..self.members.len();
         loop {
-            while self.busy.len() < AT_ONCE
+            while self.busy.len() < CONCURRENCY
                 && let Some(at) = waiting.next()
             {
-                let (_, output) = self.members[at].client.order(Order::Delete, SystemClock.now(), &mut OsRng);
+                let (_, output) =
+                    self.members[at].client.command(ClientCommand::Delete, SystemClock.now(), &mut OsRng);
                 self.busy.push(at);
-                self.absorb(at, output)?;
+                self.handle_output(at, output)?;
             }
             self.busy.retain(|&at| self.members[at].client.ended().is_none());
             if self.busy.is_empty() && waiting.is_empty() {
@@ -164,24 +166,25 @@ impl Crowd {
                 self.by_spi.clear();
                 return Ok(());
             }
-            ensure!(begun.elapsed() < PATIENCE, "{} clients do not end", self.busy.len());
-            self.turn(None)?;
+            ensure!(started.elapsed() < TIMEOUT, "{} clients did not disconnect", self.busy.len());
+            self.poll(None)?;
         }
     }
 
-    fn begin(&mut self) -> Result {
+    fn start_client(&mut self) -> Result {
         let at = self.members.len();
-        let begun = Instant::now();
-        let Proof { name, certificates, user } = self.proof.clone();
+        let started = Instant::now();
+        let ClientCredentials { name, certificates, user } = self.credentials.clone();
         let config = config(&name.unwrap_or_else(|| format!("client{at}")))?;
-        let (mut client, output) = Client::with(config, certificates, SystemClock.now(), &mut OsRng);
+        let (mut client, output) =
+            Client::with_certificates(config, certificates, SystemClock.now(), &mut OsRng);
         user.into_iter().for_each(|user| client.log_in_as(user));
-        self.members.push(Member { client, begun, took: None });
+        self.members.push(Member { client, started, took: None });
         self.busy.push(at);
-        self.absorb(at, output)
+        self.handle_output(at, output)
     }
 
-    /// Gives the first member a device.
+    /// Creates a TUN device for the first member.
     fn attach(&mut self) -> Result {
         let device = TunDevice::open(&TunOptions::new(DEVICE_NAME, MTU)).context("the client's TUN")?;
         device.fd().map_or(Ok(()), |fd| self.poller.add(fd, DEVICE))?;
@@ -190,30 +193,30 @@ impl Crowd {
         Ok(())
     }
 
-    /// Waits for a packet, a timer, the waker or `most_ms`, and does what there is to do.
-    fn turn(&mut self, most_ms: Option<u32>) -> Result {
+    /// Waits for a packet, a timer, the waker or `timeout_ms`, and handles what is ready.
+    fn poll(&mut self, timeout_ms: Option<u32>) -> Result {
         let now = SystemClock.now();
         let due = self.busy.iter().filter_map(|&at| self.members[at].client.next_timeout()).min();
         let due = due.map(|at| u32::try_from(at.since(now)).unwrap_or(u32::MAX).max(1));
-        let ready = self.poller.wait(due.into_iter().chain(most_ms).min())?;
+        let ready = self.poller.wait(due.into_iter().chain(timeout_ms).min())?;
         for &token in ready.tokens() {
             match token {
-                DEVICE => self.outward()?,
-                _ => self.inward()?,
+                DEVICE => self.handle_outbound()?,
+                _ => self.handle_inbound()?,
             }
         }
         let now = SystemClock.now();
         for at in self.busy.clone() {
             if self.members[at].client.next_timeout().is_some_and(|due| due <= now) {
                 let output = self.members[at].client.timeout(now, &mut OsRng);
-                self.repeated += output.datagrams.len() as u64;
-                self.absorb(at, output)?;
+                self.retransmissions += output.datagrams.len() as u64;
+                self.handle_output(at, output)?;
             }
         }
         Ok(())
     }
 
-    fn inward(&mut self) -> Result {
+    fn handle_inbound(&mut self) -> Result {
         self.socket.receive(&mut self.received)?;
         let now = SystemClock.now();
         let mut messages = Vec::new();
@@ -226,7 +229,7 @@ impl Crowd {
                     let packet = &mut arena[range.clone()];
                     let start = packet.as_ptr().addr();
                     let inner = member.client.open(packet, now);
-                    // Where the inner packet begins within the arena.
+                    // Offset of the inner packet within the arena.
                     if let Some((at, len)) = inner.map(|inner| (inner.as_ptr().addr() - start, inner.len()))
                         && len > 0
                     {
@@ -250,15 +253,15 @@ impl Crowd {
         for message in messages {
             let spi = Header::peek(&message.octets).map(|header| header.spi_i);
             let Some(&at) = spi.and_then(|spi| self.by_spi.get(&spi)) else { continue };
-            // What the client does not take changes nothing.
+            // Ignore messages that the client rejects.
             if let Ok(output) = self.members[at].client.handle(&message, now, &mut OsRng) {
-                self.absorb(at, output)?;
+                self.handle_output(at, output)?;
             }
         }
         Ok(())
     }
 
-    fn outward(&mut self) -> Result {
+    fn handle_outbound(&mut self) -> Result {
         let (Some(device), Some(member)) = (&mut self.device, self.members.first_mut()) else {
             return Ok(());
         };
@@ -277,25 +280,25 @@ impl Crowd {
         Ok(())
     }
 
-    /// Sends what a client wants sent, and notes when it is up.
-    fn absorb(&mut self, at: usize, output: Output) -> Result {
+    /// Sends a client's datagrams, and records when it is established.
+    fn handle_output(&mut self, at: usize, output: Output) -> Result {
         for Datagram { peer, octets, .. } in output.datagrams {
             if let Some(header) = Header::peek(&octets) {
                 self.by_spi.insert(header.spi_i, at);
             }
             self.sending.push(Route { peer, tos: 0 }, &[&NON_ESP_MARKER[..], &octets].concat());
-            // What the kernel does not take, the client's timer sends again.
+            // If the kernel drops the datagram, the client's timer retransmits it.
             self.socket.send(&mut self.sending);
         }
         for event in output.events {
             match event {
                 Event::Up { .. } => {
                     let member = &mut self.members[at];
-                    member.took = Some(member.begun.elapsed());
+                    member.took = Some(member.started.elapsed());
                     self.busy.retain(|&busy| busy != at);
                 }
                 Event::Down(end) if self.members[at].took.is_none() => {
-                    return Err(format!("a client does not come up: {end:?}").into());
+                    return Err(format!("a client failed to connect: {end:?}").into());
                 }
                 _ => {}
             }
@@ -304,36 +307,36 @@ impl Crowd {
     }
 }
 
-/// One client of ours with a device in the client's namespace, carried by a thread until it is dropped.
+/// A built-in client with a TUN device in the client's namespace. A thread runs it until it is dropped.
 pub struct Tunnel {
     pub inner: IpAddr,
-    ending: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     waker: Waker,
     thread: Option<JoinHandle<Result<Result>>>,
 }
 
 impl Tunnel {
-    /// To the gateway of a world, and through it to the server.
+    /// Connects to the gateway of `world` and pings the server through it.
     pub fn up(world: &World) -> Result<Tunnel> {
         let tunnel = Tunnel::open(&world.client)?;
         world.ping(SERVER.into(), 3)?;
         Ok(tunnel)
     }
 
-    /// To the gateway that a client's namespace reaches.
+    /// Connects to the gateway from the namespace `client`.
     pub fn open(client: &Netns) -> Result<Tunnel> {
-        let ending = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let (sender, receiver) = mpsc::channel();
-        let seen = ending.clone();
+        let seen = stop.clone();
         let thread = client.spawn(move || -> Result {
-            let mut crowd = Crowd::open()?;
-            crowd.connect(1, 1)?;
-            crowd.attach()?;
-            let inner = crowd.members[0].client.addresses().iter().copied().find(IpAddr::is_ipv4);
-            // Whoever started us may have given up.
-            let _ = sender.send((inner, crowd.poller.waker()));
+            let mut pool = ClientPool::open()?;
+            pool.connect(1, 1)?;
+            pool.attach()?;
+            let inner = pool.members[0].client.addresses().iter().copied().find(IpAddr::is_ipv4);
+            // The caller may have stopped waiting.
+            let _ = sender.send((inner, pool.poller.waker()));
             while !seen.load(Ordering::Relaxed) {
-                crowd.turn(None)?;
+                pool.poll(None)?;
             }
             Ok(())
         })?;
@@ -343,7 +346,7 @@ impl Tunnel {
         };
         let tunnel = Tunnel {
             inner: inner.context("the gateway leased no IPv4 address")?,
-            ending,
+            stop,
             waker,
             thread: Some(thread),
         };
@@ -355,7 +358,7 @@ impl Tunnel {
 
 impl Drop for Tunnel {
     fn drop(&mut self) {
-        self.ending.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         self.waker.wake();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -371,7 +374,7 @@ fn gateway() -> SocketAddr {
     SocketAddr::new(SERVICE.into(), PORT_NAT_T)
 }
 
-/// What a client of ours wants, for guests of other tests too.
+/// Returns the built-in client's configuration, which other test clients also use.
 pub(crate) fn config(name: &str) -> Result<Config> {
     let protection = Protection::new(Cipher::AesGcm128, None).context("AES-128-GCM")?;
     let (address, prefix) = NET.split_once('/').context(NET)?;

@@ -1,8 +1,8 @@
-//! tshark as a second opinion (TV-5): with the keys of the client it decodes our IKE and ESP and judges every
-//! integrity value, by code that is not ours.
+//! Independent verification with tshark (TV-5): it decodes the gateway's IKE and ESP with the client's keys and
+//! verifies every ICV.
 //!
-//! Limits of tshark 4.0: no ChaCha20-Poly1305 and no extended sequence numbers. A suite that it cannot judge is refused
-//! here, so that a test cannot pass by judging nothing.
+//! tshark 4.0 supports neither ChaCha20-Poly1305 nor extended sequence numbers. An unsupported suite is an error here,
+//! so that a test cannot pass without checking anything.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,24 +12,24 @@ use crate::support::exec;
 use crate::support::keys::{EspKeys, IkeKeys, Keys};
 use crate::support::outcome::{Context, Result};
 
-/// What tshark made of a capture.
+/// The result of tshark's verification of a capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Opinion {
-    /// Encrypted IKE messages, and ESP packets: those with a right integrity value in `judged`, the rest explained.
+pub struct TsharkReport {
+    /// Reports on encrypted IKE messages and ESP packets: `judged` counts valid ICVs, and the rest are violations.
     pub ike: Report,
     pub esp: Report,
 }
 
 /// Decodes the capture with the keys. Everything encrypted in it must be decodable with them.
-pub fn judge(capture: &Path, keys: &Keys) -> Result<Opinion> {
+pub fn verify(capture: &Path, keys: &Keys) -> Result<TsharkReport> {
     exec::require("tshark")?;
-    Ok(Opinion { ike: judge_ike(capture, &keys.ike)?, esp: judge_esp(capture, &keys.esp)? })
+    Ok(TsharkReport { ike: verify_ike(capture, &keys.ike)?, esp: verify_esp(capture, &keys.esp)? })
 }
 
-fn judge_ike(capture: &Path, keys: &[IkeKeys]) -> Result<Report> {
+fn verify_ike(capture: &Path, keys: &[IkeKeys]) -> Result<Report> {
     let mut command = tshark(capture);
     for key in keys {
-        let (encryption, integrity) = ike_words(&key.suite)?;
+        let (encryption, integrity) = ike_algorithms(&key.suite)?;
         command.arg("-o").arg(format!(
             "uat:ikev2_decryption_table:{},{},{},{},\"{encryption}\",{},{},\"{integrity}\"",
             key.spi_i,
@@ -54,17 +54,17 @@ fn judge_ike(capture: &Path, keys: &[IkeKeys]) -> Result<Report> {
         } else if expert.contains("incorrect") {
             report.violations.push(format!("IKE message in frame {frame}: {expert}"));
         } else {
-            report.judged += 1;
+            report.checked += 1;
         }
     }
     Ok(report)
 }
 
-fn judge_esp(capture: &Path, keys: &[EspKeys]) -> Result<Report> {
+fn verify_esp(capture: &Path, keys: &[EspKeys]) -> Result<Report> {
     let mut command = tshark(capture);
     command.args(["-o", "esp.enable_encryption_decode:TRUE", "-o", "esp.enable_authentication_check:TRUE"]);
     for key in keys {
-        let (encryption, integrity) = esp_words(&key.suite)?;
+        let (encryption, integrity) = esp_algorithms(&key.suite)?;
         let integrity_key =
             if key.integrity.is_empty() { String::new() } else { format!("0x{}", key.integrity) };
         command.arg("-o").arg(format!(
@@ -81,7 +81,7 @@ fn judge_esp(capture: &Path, keys: &[EspKeys]) -> Result<Report> {
         let fields: Vec<&str> = line.split('|').collect();
         match fields.as_slice() {
             // Next header 4 and 41: tunnelled IPv4 and IPv6; 59 is a dummy (RFC 4303, 2.6).
-            [_, _, "1", "0x04" | "0x29" | "0x3b" | "4" | "41" | "59"] => report.judged += 1,
+            [_, _, "1", "0x04" | "0x29" | "0x3b" | "4" | "41" | "59"] => report.checked += 1,
             [frame, spi, "1", protocol] => {
                 report.violations.push(format!("ESP frame {frame} of {spi}: next header {protocol}"));
             }
@@ -90,7 +90,7 @@ fn judge_esp(capture: &Path, keys: &[EspKeys]) -> Result<Report> {
                     .violations
                     .push(format!("ESP frame {frame} of {spi}: integrity value good = {good:?}"));
             }
-            _ => report.violations.push(format!("tshark said {line:?}")),
+            _ => report.violations.push(format!("unexpected tshark output {line:?}")),
         }
     }
     Ok(report)
@@ -98,8 +98,8 @@ fn judge_esp(capture: &Path, keys: &[EspKeys]) -> Result<Report> {
 
 fn tshark(capture: &Path) -> Command {
     let mut command = Command::new("tshark");
-    // No names, and none of the user's own settings. A TCP stream that tshark cannot reassemble would end its work on
-    // the packet before it comes to the integrity value.
+    // Disable name resolution and the user's settings. Disable TCP, because a reassembly failure would abort dissection
+    // before the ICV is checked.
     command.args(["-n", "-C", "Default", "--disable-protocol", "tcp", "-r"]).arg(capture);
     command
 }
@@ -108,37 +108,38 @@ fn quoted_or_bare(key: &str) -> &str {
     if key.is_empty() { "\"\"" } else { key }
 }
 
-/// tshark's names for what protects IKE.
-fn ike_words(suite: &str) -> Result<(String, &'static str)> {
+/// Returns tshark's names for the encryption and integrity algorithms of an IKE suite.
+fn ike_algorithms(suite: &str) -> Result<(String, &'static str)> {
     Ok(match suite.split_once('-') {
         None => {
             let bits = suite.strip_prefix("aes").and_then(|rest| rest.strip_suffix("gcm16"));
-            let bits = bits.context(format!("tshark does not know {suite} in IKE"))?;
+            let bits = bits.context(format!("tshark does not support {suite} in IKE"))?;
             (format!("AES-GCM-{bits} with 16 octet ICV [RFC5282]"), "NONE [RFC4306]")
         }
         Some((cipher, integrity)) => {
-            let bits = cipher.strip_prefix("aes").context(format!("tshark does not know {suite} in IKE"))?;
+            let bits =
+                cipher.strip_prefix("aes").context(format!("tshark does not support {suite} in IKE"))?;
             let integrity = match integrity {
                 "sha256" => "HMAC_SHA2_256_128 [RFC4868]",
                 "sha384" => "HMAC_SHA2_384_192 [RFC4868]",
                 "sha512" => "HMAC_SHA2_512_256 [RFC4868]",
                 "sha1" => "HMAC_SHA1_96 [RFC2404]",
-                other => return Err(format!("tshark does not know {other} in IKE").into()),
+                other => return Err(format!("tshark does not support {other} in IKE").into()),
             };
             (format!("AES-CBC-{bits} [RFC3602]"), integrity)
         }
     })
 }
 
-/// tshark's names for what protects ESP.
-fn esp_words(suite: &str) -> Result<(&'static str, &'static str)> {
+/// Returns tshark's names for the encryption and integrity algorithms of an ESP suite.
+fn esp_algorithms(suite: &str) -> Result<(&'static str, &'static str)> {
     Ok(match suite {
         "aes128gcm16" | "aes256gcm16" => ("AES-GCM with 16 octet ICV [RFC4106]", "NULL"),
         "aes128-sha256" | "aes256-sha256" => ("AES-CBC [RFC3602]", "HMAC-SHA-256-128 [RFC4868]"),
         "aes128-sha384" | "aes256-sha384" => ("AES-CBC [RFC3602]", "HMAC-SHA-384-192 [RFC4868]"),
         "aes128-sha512" | "aes256-sha512" => ("AES-CBC [RFC3602]", "HMAC-SHA-512-256 [RFC4868]"),
         "aes128-sha1" | "aes256-sha1" => ("AES-CBC [RFC3602]", "HMAC-SHA-1-96 [RFC2404]"),
-        other => return Err(format!("tshark does not know {other} in ESP").into()),
+        other => return Err(format!("tshark does not support {other} in ESP").into()),
     })
 }
 
@@ -147,10 +148,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suite_that_cannot_be_judged_is_refused() {
-        assert!(ike_words("chacha20poly1305").is_err());
-        assert!(esp_words("chacha20poly1305").is_err());
-        assert_eq!(ike_words("aes256gcm16").unwrap().0, "AES-GCM-256 with 16 octet ICV [RFC5282]");
-        assert_eq!(ike_words("aes128-sha384").unwrap().0, "AES-CBC-128 [RFC3602]");
+    fn unsupported_suite_is_refused() {
+        assert!(ike_algorithms("chacha20poly1305").is_err());
+        assert!(esp_algorithms("chacha20poly1305").is_err());
+        assert_eq!(ike_algorithms("aes256gcm16").unwrap().0, "AES-GCM-256 with 16 octet ICV [RFC5282]");
+        assert_eq!(ike_algorithms("aes128-sha384").unwrap().0, "AES-CBC-128 [RFC3602]");
     }
 }

@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use crate::ensure;
-use crate::net::world::Bed;
+use crate::net::world::TestEnv;
 use crate::support::outcome::{Context, Result};
 use crate::support::{exec, root};
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "o5-alerts",
-    what: "promtool accepts alerts.yml; each health code fires an alert of its severity, a dead node too",
+    description: "promtool accepts alerts.yml; each health code fires an alert of its severity, a dead node too",
     run: alerts,
 }];
 
-fn alerts(bed: &Bed) -> Result {
+fn alerts(env: &TestEnv) -> Result {
     exec::require("promtool")?;
     let rules = root().join("node/dist/alerts.yml");
     promtool("check", &rules)?;
@@ -27,13 +27,13 @@ fn alerts(bed: &Bed) -> Result {
 
     // JSON is YAML.
     let tests: Vec<Value> = HealthCode::ALL.iter().map(|code| test_of(*code)).collect();
-    let file = bed.path("codes.test.yml");
+    let file = env.path("codes.test.yml");
     std::fs::write(&file, json!({ "rule_files": [rules], "tests": tests }).to_string())
         .context(file.display())?;
     promtool("test", &file)
 }
 
-/// The code is raised on one node of two. It must fire one alert there, unless it is informational.
+/// Builds a test that raises `code` on one of two nodes. It must fire one alert there, unless it is informational.
 fn test_of(code: HealthCode) -> Value {
     let name = code.name();
     let series = |instance: &str, value: u8| {

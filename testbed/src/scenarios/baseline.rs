@@ -1,31 +1,35 @@
-//! strongSwan on both ends: proves the harness, the checkers and tshark on traffic that is not ours.
+//! strongSwan on both ends: validates the harness, the checkers and tshark on traffic that pontoon did not produce.
 //!
-//! What passes here and fails with our gateway is our gateway's fault. The same topology is the baseline of the
-//! benchmark.
+//! If a test passes here and fails with pontoon, the bug is in pontoon. The benchmark uses the same topology as its
+//! baseline.
 
 use super::Scenario;
 use crate::checkers::{i1_no_repeats, i3_same_bytes, i8_closed, pcap};
 use crate::ensure;
-use crate::fixtures::single_node::{ALICE, ESP, IKE, MIB, both_ways, server};
+use crate::fixtures::single_node::{ALICE, ESP, IKE, MIB, server, transfer_both_ways};
 use crate::fixtures::tunnels::Tunnels;
 use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::tshark;
-use crate::net::world::{Bed, SERVICE, World, echo_from};
+use crate::net::world::{SERVICE, TestEnv, World, echo_from};
 use crate::support::keys;
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "b1-strongswan-pair",
-        what: "strongSwan to strongSwan carries both families",
+        description: "strongSwan to strongSwan carries IPv4 and IPv6",
         run: pair,
     },
     Scenario {
         name: "b2-oracles",
-        what: "checkers and tshark pass strongSwan, and see a flipped bit",
+        description: "checkers and tshark accept strongSwan, and detect a flipped bit",
         run: oracles,
     },
-    Scenario { name: "b3-strongswan-many", what: "50 tunnels, and two clients behind a NAT", run: many },
+    Scenario {
+        name: "b3-strongswan-many",
+        description: "50 tunnels, and two clients behind a NAT",
+        run: many,
+    },
 ];
 
 struct Pair {
@@ -34,9 +38,9 @@ struct Pair {
     world: World,
 }
 
-fn connected(bed: &Bed, settings: &Settings) -> Result<Pair> {
-    let world = World::new(bed)?;
-    world.give_service_addresses_to_kernel()?;
+fn connected(env: &TestEnv, settings: &Settings) -> Result<Pair> {
+    let world = World::new(env)?;
+    world.assign_service_addresses()?;
     let gateway = Charon::start(&world.gateway, &world.path("gateway"), &Settings::default())?;
     gateway.load(&Connection::gateway().suites(IKE, ESP))?;
     let client = Charon::start(&world.client, &world.path("client"), settings)?;
@@ -44,15 +48,15 @@ fn connected(bed: &Bed, settings: &Settings) -> Result<Pair> {
     Ok(Pair { client, _gateway: gateway, world })
 }
 
-fn pair(bed: &Bed) -> Result {
-    let pair = connected(bed, &Settings::default())?;
+fn pair(env: &TestEnv) -> Result {
+    let pair = connected(env, &Settings::default())?;
     pair.client.initiate(ALICE)?;
-    let sa = pair.client.only(ALICE)?;
+    let sa = pair.client.only_sa(ALICE)?;
     ensure!(sa.virtual_addresses.len() == 2, "inner addresses {:?}", sa.virtual_addresses);
     for ipv6 in [false, true] {
         pair.world.ping(server(ipv6), 3)?;
-        let (down, up) = both_ways(&pair.world.client, server(ipv6), 8 * MIB)?;
-        bed.note(format_args!(
+        let (down, up) = transfer_both_ways(&pair.world.client, server(ipv6), 8 * MIB)?;
+        env.note(format_args!(
             "{}: down {:.0} Mbit/s, up {:.0} Mbit/s",
             server(ipv6),
             down.megabits_per_second(),
@@ -64,13 +68,13 @@ fn pair(bed: &Bed) -> Result {
     pair.client.rekey_ike(ALICE)?;
     pair.world.ping(server(false), 3)?;
     pair.client.terminate(ALICE)?;
-    ensure!(pair.client.sas()?.is_empty(), "SAs stay after a delete");
+    ensure!(pair.client.sas()?.is_empty(), "SAs remain after the Delete");
     Ok(())
 }
 
-fn many(bed: &Bed) -> Result {
-    let world = World::behind_nat(bed)?;
-    world.give_service_addresses_to_kernel()?;
+fn many(env: &TestEnv) -> Result {
+    let world = World::behind_nat(env)?;
+    world.assign_service_addresses()?;
     let gateway = Charon::start(&world.gateway, &world.path("gateway"), &Settings::default())?;
     gateway.load(&Connection::gateway())?;
     let second = world.client2.as_ref().context("the world has no second client")?;
@@ -80,21 +84,21 @@ fn many(bed: &Bed) -> Result {
     echo_from(second, server(false), None, 3)?;
     let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
     let tunnels = Tunnels::connect(&client, 50)?;
-    tunnels.all_carry(&world.client, &client)?;
+    tunnels.check_all_carry_traffic(&world.client, &client)?;
     echo_from(second, server(false), None, 3)
 }
 
-fn oracles(bed: &Bed) -> Result {
+fn oracles(env: &TestEnv) -> Result {
     let settings = Settings { log_keys: true, ..Settings::default() };
-    let pair = connected(bed, &settings)?;
+    let pair = connected(env, &settings)?;
     pair.world.turn_offloads_off()?;
     let capture = pair.world.capture_outside()?;
     pair.client.initiate(ALICE)?;
-    let first = pair.client.only(ALICE)?;
-    both_ways(&pair.world.client, server(false), MIB)?;
+    let first = pair.client.only_sa(ALICE)?;
+    transfer_both_ways(&pair.world.client, server(false), MIB)?;
     pair.client.rekey_child(ALICE)?;
     pair.client.rekey_ike(ALICE)?;
-    let second = pair.client.only(ALICE)?;
+    let second = pair.client.only_sa(ALICE)?;
     pair.world.ping(server(true), 3)?;
     pair.client.terminate(ALICE)?;
     let file = capture.stop()?;
@@ -106,26 +110,26 @@ fn oracles(bed: &Bed) -> Result {
 
     let spis = [(first.spi_i, first.spi_r), (second.spi_i, second.spi_r)];
     let keys = keys::from_charon(&pair.client.log(), &spis, "aes256gcm16", ESP)?;
-    let opinion = tshark::judge(&file, &keys)?;
-    opinion.ike.must_hold("tshark on IKE")?;
-    opinion.esp.must_hold("tshark on ESP")?;
-    bed.note(format_args!(
-        "tshark found {} IKE messages and {} ESP packets right",
-        opinion.ike.judged, opinion.esp.judged
+    let verified = tshark::verify(&file, &keys)?;
+    verified.ike.must_hold("tshark on IKE")?;
+    verified.esp.must_hold("tshark on ESP")?;
+    env.note(format_args!(
+        "tshark verified {} IKE messages and {} ESP packets",
+        verified.ike.checked, verified.esp.checked
     ));
 
     let bad = pair.world.path("flipped.pcap");
     std::fs::write(&bad, super::wire_checks::with_flipped_bits(&file)?).context("flipped.pcap")?;
-    let opinion = tshark::judge(&bad, &keys)?;
+    let verified = tshark::verify(&bad, &keys)?;
     ensure!(
-        opinion.ike.violations.len() == 1,
-        "one IKE bit was flipped; tshark says {:?}",
-        opinion.ike.violations
+        verified.ike.violations.len() == 1,
+        "one IKE bit was flipped; tshark reports {:?}",
+        verified.ike.violations
     );
     ensure!(
-        opinion.esp.violations.len() == 1,
-        "one ESP bit was flipped; tshark says {:?}",
-        opinion.esp.violations
+        verified.esp.violations.len() == 1,
+        "one ESP bit was flipped; tshark reports {:?}",
+        verified.esp.violations
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Catching up over a link that is so slow that one transfer outlasts the timeouts of the links (10 s in profile `ci`).
+//! Catching up over a link so slow that one transfer outlasts the transport's timeouts (10 s in profile `ci`).
 
 use std::time::{Duration, Instant};
 
@@ -6,34 +6,34 @@ use super::Scenario;
 use super::spare_voters::{follower, health_text, member_row, padded_gateway, wait_spare};
 use crate::ensure;
 use crate::fixtures::single_node::Gateway;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::Build;
-use crate::net::world::{Bed, eventually};
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "u2-slow-snapshot",
-        what: "a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)",
+        description: "a join by a 3 MB snapshot at 1.6 Mbit/s completes in one transfer and shows progress (tc)",
         run: slow_snapshot,
     },
     Scenario {
         name: "u2-slow-append",
-        what: "a log entry of 1 MB reaches a voter at 600 kbit/s (tc)",
+        description: "a log entry of 1 MB reaches a voter at 600 kbit/s (tc)",
         run: slow_append,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Bytes in one revision of the configuration, just below the limit.
 const REVISION_LEN: usize = 1_000_000;
 /// An unpaced transfer fills this queue, and heartbeats then time out behind it.
 const DEEP_QUEUE: Duration = Duration::from_secs(3);
 
 /// One voter, because an election on a busy host would restart the transfer.
-fn slow_snapshot(bed: &Bed) -> Result {
-    let shape = Shape { nodes: 2, members: Some(1), build: Build::Tiny, ..Shape::unhurried() };
-    let mut cluster = Cluster::start(bed, shape, &Gateway::default().toml())?;
+fn slow_snapshot(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { nodes: 2, members: Some(1), build: Build::Tiny, ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
     let (first, joiner) = (Edge::named("edge-1")?, Edge::named("edge-2")?);
     for _ in 0..3 {
         cluster.node(first).apply(&padded_gateway(REVISION_LEN))?;
@@ -41,24 +41,24 @@ fn slow_snapshot(bed: &Bed) -> Result {
     force_snapshots(&cluster)?;
     cluster.throttle(joiner, "1600kbit", DEEP_QUEUE)?;
 
-    let token = cluster.node(first).must(&["token", "create"])?;
+    let token = cluster.node(first).cli_ok(&["token", "create"])?;
     let address = first.advertised();
-    let words = ["join", &address, "--token", token.trim()];
-    let begun = Instant::now();
-    let impatient = cluster.node(joiner).tell(&[&words[..], &["--deadline", "1s"]].concat())?;
-    ensure!(impatient.code == Some(7), "a join past its deadline ends with {:?}", impatient.code);
-    let mut join = cluster.node(joiner).begin(&words)?;
+    let args = ["join", &address, "--token", token.trim()];
+    let started = Instant::now();
+    let impatient = cluster.node(joiner).cli(&[&args[..], &["--deadline", "1s"]].concat())?;
+    ensure!(impatient.code == Some(7), "a join past its deadline exits with {:?}", impatient.code);
+    let mut join = cluster.node(joiner).spawn_cli(&args)?;
     // Reported last, so that a transfer that never ends is not taken for a missing report.
-    let shown = eventually(PATIENCE / 3, || shows_progress(&cluster, first, joiner));
-    ensure!(join.wait_end(PATIENCE).context("join")?.success(), "the join failed: {}", join.log());
-    bed.note(format_args!("joined after {:.1} s", begun.elapsed().as_secs_f64()));
+    let shown = eventually(TIMEOUT / 3, || shows_progress(&cluster, first, joiner));
+    ensure!(join.wait_exit(TIMEOUT).context("join")?.success(), "the join failed: {}", join.log());
+    env.note(format_args!("joined after {:.1} s", started.elapsed().as_secs_f64()));
     shown?;
     ensure!(join.log().contains("is receiving a snapshot: "), "the join shows no progress: {}", join.log());
     let log = cluster.node(joiner).log();
     let transfers = log.lines().filter(|line| line.contains("receiving a snapshot bytes=")).count();
     ensure!(transfers == 1, "the snapshot was sent {transfers} times");
     cluster.join(joiner)?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let row = member_row(cluster.node(first), joiner)?;
         ensure!(row["vote"] == "voter" && row["replicating"] == true, "{first} shows {row}");
         Ok(())
@@ -76,7 +76,7 @@ fn force_snapshots(cluster: &Cluster) -> Result {
         if cluster.present().iter().all(has_snapshot) {
             return Ok(());
         }
-        cluster.any()?.must(&["undrain"])?;
+        cluster.any()?.cli_ok(&["undrain"])?;
     }
     Err("no snapshot after 1,000 commits".into())
 }
@@ -89,18 +89,18 @@ fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
         ensure!(row["vote"] == "learner" && row["replicating"] == false, "{asked} shows {row}");
     }
     let text = health_text(cluster.node(joiner), "catching-up")?;
-    ensure!(text.contains(" of 3.0 MB"), "health says: {text}");
-    ensure!(cluster.node(joiner).tell(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    ensure!(text.contains(" of 3.0 MB"), "the health text is: {text}");
+    ensure!(cluster.node(joiner).cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
     Ok(())
 }
 
 /// The one frame takes longer than the append's base deadline and than the timeouts of both ends of the connection:
 /// probes and heartbeats take about 250 kbit/s of the link.
-fn slow_append(bed: &Bed) -> Result {
-    let cluster = Cluster::start(bed, Shape::unhurried(), &Gateway::default().toml())?;
+fn slow_append(env: &TestEnv) -> Result {
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     let (leader, slow) = (cluster.leader()?, follower(&cluster)?);
     cluster.throttle(slow, "600kbit", Duration::from_millis(200))?;
-    let begun = Instant::now();
+    let started = Instant::now();
     // The command may report that one node lags; the revision is committed in any case.
     let applied = cluster.node(leader).apply(&padded_gateway(REVISION_LEN));
     let has_revision = |edge: Edge| {
@@ -109,9 +109,9 @@ fn slow_append(bed: &Bed) -> Result {
         Ok(())
     };
     has_revision(leader)?;
-    let reported = eventually(PATIENCE / 3, || health_text(cluster.node(leader), "no-spare-node"));
-    eventually(PATIENCE, || has_revision(slow))?;
-    bed.note(format_args!("replicated after {:.1} s", begun.elapsed().as_secs_f64()));
+    let reported = eventually(TIMEOUT / 3, || health_text(cluster.node(leader), "no-spare-node"));
+    eventually(TIMEOUT, || has_revision(slow))?;
+    env.note(format_args!("replicated after {:.1} s", started.elapsed().as_secs_f64()));
     reported?;
     wait_spare(&cluster, 1)
 }

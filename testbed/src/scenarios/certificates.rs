@@ -1,77 +1,77 @@
-//! Certificates with the real client, in small fragments: every kind of key, one side by key and the other by certificate,
-//! and those who must not get in.
+//! Certificate authentication against strongSwan, with small fragments: every key type, PSK on one side and a
+//! certificate on the other, and certificates that must be rejected.
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
 use crate::net::charon::{Connection, Settings, Signatures};
-use crate::net::world::Bed;
-use crate::support::ca::{Authority, Issued, Key};
+use crate::net::world::TestEnv;
+use crate::support::ca::{Ca, Issued, Key};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s8-certificates",
-        what: "RSA, ECDSA and Ed25519 on both sides, in fragments",
+        description: "RSA, ECDSA and Ed25519 on both sides, in fragments",
         run: keys,
     },
     Scenario {
         name: "s8-signatures",
-        what: "the methods 1, 9 and 10 on both sides, and RSA by PSS",
+        description: "authentication methods 1, 9 and 10 on both sides, and RSA-PSS",
         run: signatures,
     },
     Scenario {
         name: "s8-strangers",
-        what: "a wrong authority, an expired certificate, another's identity",
-        run: strangers,
+        description: "a wrong CA, an expired certificate, a mismatched identity",
+        run: invalid_certificates,
     },
 ];
 
-/// Every IPv4 path carries such packets; a certificate needs several.
-fn small() -> Settings {
+/// Returns settings with fragments that fit any IPv4 path, so that a certificate needs several.
+fn small_fragments() -> Settings {
     Settings { fragment_size: 576, ..Settings::default() }
 }
 
-fn gateway(bed: &Bed, root: &Authority, key: Key) -> Result<Gateway> {
+fn gateway(env: &TestEnv, root: &Ca, key: Key) -> Result<Gateway> {
     let own = root.issue("gateway", &["gw"], key);
-    let certified = Certified::new(bed.path("certificates"), &own, root)?;
+    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?;
     Ok(Gateway { certified: Some(certified), ..Gateway::default() })
 }
 
-fn keys(bed: &Bed) -> Result {
-    let root = Authority::root("test");
-    let middle = root.below("clients", |_| {});
-    let first = gateway(bed, &root, Key::Rsa)?;
-    let connected = Connected::loaded(bed, &first, &small(), |connection| connection)?;
+fn keys(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let middle = root.intermediate("clients", |_| {});
+    let first = gateway(env, &root, Key::Rsa)?;
+    let connected = Connected::loaded(env, &first, &small_fragments(), |connection| connection)?;
     for (ours, clients) in
         [(Key::Rsa, Key::P256), (Key::P256, Key::P384), (Key::P384, Key::Ed25519), (Key::Ed25519, Key::Rsa)]
     {
-        let what = format!("{ours:?} of the gateway, {clients:?} of the client");
-        let gateway = gateway(bed, &root, ours)?;
+        let what = format!("gateway key {ours:?}, client key {clients:?}");
+        let gateway = gateway(env, &root, ours)?;
         let mut own = middle.issue("alice", &[ALICE], clients);
         own.certificate.push_str(&middle.certificate);
         connected.node.apply(&gateway.toml())?;
-        connected.client.load(&Connection::client(ALICE).certified(&own, &root))?;
+        connected.client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;
         connect(&connected).context(&what)?;
     }
     let log = connected.client.log();
     for part in ["splitting IKE message", "reassembled fragmented IKE message"] {
         ensure!(log.contains(part), "the client never logged \"{part}\"");
     }
-    one_side(bed, &root, &connected)
+    mixed_authentication(env, &root, &connected)
 }
 
-fn signatures(bed: &Bed) -> Result {
-    let root = Authority::root("test");
+fn signatures(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
     for (signatures, key, clients, ours) in [
         (Signatures::Classic, Key::Rsa, "RSA signature", "RSA signature"),
         (Signatures::Classic, Key::P256, "ECDSA-256 signature", "ECDSA-256 signature"),
         (Signatures::Classic, Key::P384, "ECDSA-384 signature", "ECDSA-384 signature"),
         (Signatures::Pss, Key::Rsa, "RSA_EMSA_PSS", "RSA_EMSA_PKCS1"),
     ] {
-        let (gateway, settings) = (gateway(bed, &root, key)?, Settings { signatures, ..small() });
+        let (gateway, settings) = (gateway(env, &root, key)?, Settings { signatures, ..small_fragments() });
         let own = root.issue("alice", &[ALICE], key);
-        let connected = Connected::loaded(bed, &gateway, &settings, |it| it.certified(&own, &root))?;
+        let connected = Connected::loaded(env, &gateway, &settings, |it| it.with_certificate(&own, &root))?;
         connect(&connected).context(clients)?;
         let log = connected.client.log();
         for part in [format!("(myself) with {clients}"), format!("'gw' with {ours}")] {
@@ -81,17 +81,17 @@ fn signatures(bed: &Bed) -> Result {
     Ok(())
 }
 
-/// One side by certificate, the other by the key that both know.
-fn one_side(bed: &Bed, root: &Authority, connected: &Connected) -> Result {
+/// Authenticates one side by certificate and the other by PSK.
+fn mixed_authentication(env: &TestEnv, root: &Ca, connected: &Connected) -> Result {
     let alice = root.issue("alice", &[ALICE], Key::P256);
     for clients in [false, true] {
-        let mut gateway = gateway(bed, root, Key::Rsa)?;
-        let mut connection = Connection::client(ALICE).certified(&alice, root);
+        let mut gateway = gateway(env, root, Key::Rsa)?;
+        let mut connection = Connection::client(ALICE).with_certificate(&alice, root);
         if let Some(certified) = &mut gateway.certified {
-            (certified.ours, certified.clients) = (!clients, clients);
+            (certified.gateway, certified.clients) = (!clients, clients);
         }
         match clients {
-            true => connection.authority = None,
+            true => connection.ca = None,
             false => connection.own = None,
         }
         connected.node.apply(&gateway.toml())?;
@@ -107,30 +107,33 @@ fn connect(connected: &Connected) -> Result {
     connected.client.terminate(ALICE)
 }
 
-fn strangers(bed: &Bed) -> Result {
-    let (root, other) = (Authority::root("test"), Authority::root("test"));
-    let gateway = gateway(bed, &root, Key::P256)?;
-    let connected = Connected::loaded(bed, &gateway, &small(), |connection| connection)?;
+fn invalid_certificates(env: &TestEnv) -> Result {
+    let (root, other) = (Ca::root("test"), Ca::root("test"));
+    let gateway = gateway(env, &root, Key::P256)?;
+    let connected = Connected::loaded(env, &gateway, &small_fragments(), |connection| connection)?;
     let expired = root.issue_with("alice", &[ALICE], Key::P256, |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
     let refused: [(&str, Issued); 3] = [
-        ("of another authority", other.issue("alice", &[ALICE], Key::P256)),
+        ("issued by another CA", other.issue("alice", &[ALICE], Key::P256)),
         ("expired", expired),
-        ("of somebody else", root.issue("bob", &["bob"], Key::P256)),
+        ("issued to another identity", root.issue("bob", &["bob"], Key::P256)),
     ];
     for (what, own) in refused {
         let mark = connected.client.log_length();
-        let mut connection = Connection::client(ALICE).certified(&own, &root);
-        // charon would take the name out of the certificate where that does not have it; a liar says it all the same.
+        let mut connection = Connection::client(ALICE).with_certificate(&own, &root);
+        // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         connection.local_id = format!("fqdn:{ALICE}");
         connected.client.load(&connection)?;
-        ensure!(connected.client.initiate(ALICE).is_err(), "{what}: it got in");
+        ensure!(connected.client.initiate(ALICE).is_err(), "{what}: the client was admitted");
         let log = connected.client.log_since(mark);
-        ensure!(log.contains("received AUTHENTICATION_FAILED"), "{what}: the client was not told:\n{log}");
+        ensure!(
+            log.contains("received AUTHENTICATION_FAILED"),
+            "{what}: the client was not notified:\n{log}"
+        );
         ensure!(connected.node.sas()?.is_empty(), "{what}: the gateway has an SA");
     }
     let own = root.issue("alice", &[ALICE], Key::P256);
-    connected.client.load(&Connection::client(ALICE).certified(&own, &root))?;
+    connected.client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;
     connect(&connected)
 }

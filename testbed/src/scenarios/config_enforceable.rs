@@ -1,42 +1,43 @@
-//! Configurations that a node cannot enforce: refused before the commit, and skipped by a node that meets one anyway.
+//! Configurations that a node cannot enforce are refused before the commit, and skipped by a node that receives one
+//! anyway.
 
 use std::time::Duration;
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
+use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Connected, Gateway};
 use crate::net::charon::{Connection, Settings};
-use crate::net::world::cluster::{Edge, LINK_DEVICE, Placement, Shape};
-use crate::net::world::pontoon::{Pontoon, Told};
-use crate::net::world::{Bed, NET, NET6, eventually};
+use crate::net::world::cluster::{ClusterSpec, Edge, LINK_DEVICE, Placement};
+use crate::net::world::pontoon::{CliOutput, Pontoon};
+use crate::net::world::{NET, NET6, TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "p1-refused",
-        what: "check, apply and rollback refuse what any live node cannot enforce, and say why",
+        description: "check, apply and rollback refuse what any live node cannot enforce, with the reason",
         run: refused,
     },
     Scenario {
         name: "p2-last-enforceable",
-        what: "a node that cannot enforce a committed revision serves the one before, also after a restart",
+        description: "a node that cannot enforce a committed revision serves the one before, also after a restart",
         run: last_enforceable,
     },
     Scenario {
         name: "p3-selectors",
-        what: "the last of 255 local_ts entries is reached, also after a rekey",
+        description: "the last of 255 local_ts entries is reached, also after a rekey",
         run: selectors,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A network behind a peer, and an address in it that one machine gets.
+/// A network behind a peer. `IN_SITE` is an address in it that one machine gets.
 const SITE: &str = "172.16.5.0/24";
 const IN_SITE: &str = "172.16.5.1/24";
 
-/// The default configuration and a site with these networks.
+/// Returns the default configuration plus a site with these networks.
 fn with_site(remote_ts: &str) -> String {
     format!(
         "{}\n[connections.site]\nlocal = {{ id = \"gw\", auth = \"psk\" }}\nremote = {{ id = \"site\", auth = \"psk\" }}\n\
@@ -45,74 +46,78 @@ fn with_site(remote_ts: &str) -> String {
     )
 }
 
-/// Runs a command on a configuration file, which lies beside the node's `clients.psk`.
-pub(super) fn on_file(node: &Pontoon, command: &[&str], toml: &str) -> Result<Told> {
+/// Runs a command on a configuration file, written next to the node's `clients.psk`.
+pub(super) fn run_on_file(node: &Pontoon, command: &[&str], toml: &str) -> Result<CliOutput> {
     let file = node.data_dir().with_file_name("candidate.toml");
     std::fs::write(&file, toml).context("candidate.toml")?;
     std::fs::write(file.with_file_name("clients.psk"), crate::net::world::pontoon::PSK)
         .context("clients.psk")?;
-    node.tell(&[command, &[&*file.to_string_lossy()]].concat())
+    node.cli(&[command, &[&*file.to_string_lossy()]].concat())
 }
 
-fn is_refused(told: &Told, reasons: &[&str]) -> Result {
-    let text = format!("{}{}", told.stdout, told.stderr);
-    ensure!(told.code == Some(2), "exit code {:?} instead of a refusal for {reasons:?}: {text}", told.code);
+fn expect_refused(output: &CliOutput, reasons: &[&str]) -> Result {
+    let text = format!("{}{}", output.stdout, output.stderr);
+    ensure!(
+        output.code == Some(2),
+        "exit code {:?} instead of a refusal for {reasons:?}: {text}",
+        output.code
+    );
     ensure!(reasons.iter().all(|reason| text.contains(reason)), "{reasons:?} is not the reason in: {text}");
     Ok(())
 }
 
-/// The text of a health code, if the node has raised it.
+/// Returns the text of a health code, if the node has raised it.
 fn health(node: &Pontoon, code: &str) -> Result<Option<String>> {
     let status = node.json(&["status"])?;
     let raised = status["health"].as_array().context("no health list")?.iter().find(|it| it["code"] == code);
     Ok(raised.map(|it| it["text"].to_string()))
 }
 
-fn refused(bed: &Bed) -> Result {
-    let bridge = Bridge::connected(bed, Shape::unhurried())?;
+fn refused(env: &TestEnv) -> Result {
+    let bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let (cluster, third) = (&bridge.cluster, Edge::named("edge-3")?);
     let node = cluster.node(Edge::named("edge-1")?);
-    let apply = |remote_ts: &str| on_file(node, &["config", "apply"], &with_site(remote_ts));
-    is_refused(&on_file(node, &["check"], &with_site("0.0.0.0/0"))?, &["default route"])?;
-    is_refused(&apply("0.0.0.0/0")?, &["default route"])?;
-    is_refused(&apply("198.51.100.0/29")?, &["service address 198.51.100.1"])?;
-    is_refused(&apply("198.18.0.13")?, &["edge-3's advertise address"])?;
-    is_refused(&apply("198.51.0.0/16")?, &["connected network 198.51.100.0/24"])?;
+    let apply = |remote_ts: &str| run_on_file(node, &["config", "apply"], &with_site(remote_ts));
+    expect_refused(&run_on_file(node, &["check"], &with_site("0.0.0.0/0"))?, &["default route"])?;
+    expect_refused(&apply("0.0.0.0/0")?, &["default route"])?;
+    expect_refused(&apply("198.51.100.0/29")?, &["service address 198.51.100.1"])?;
+    expect_refused(&apply("198.18.0.13")?, &["edge-3's advertise address"])?;
+    expect_refused(&apply("198.51.0.0/16")?, &["connected network 198.51.100.0/24"])?;
     node.apply(&with_site(SITE))?;
     // The hub's own network may lie within the range of its spokes.
     node.apply(&with_site("10.0.0.0/8"))?;
 
     cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
-    is_refused(&apply(SITE)?, &["on edge-3: ", "172.16.5.1"])?;
-    is_refused(&node.tell(&["config", "rollback", "2"])?, &["on edge-3: ", "172.16.5.1"])?;
-    let diff = on_file(node, &["config", "diff"], &with_site(SITE))?;
+    expect_refused(&apply(SITE)?, &["on edge-3: ", "172.16.5.1"])?;
+    expect_refused(&node.cli(&["config", "rollback", "2"])?, &["on edge-3: ", "172.16.5.1"])?;
+    let diff = run_on_file(node, &["config", "diff"], &with_site(SITE))?;
     ensure!(diff.stdout.contains("cannot be enforced on edge-3"), "diff does not warn: {diff:?}");
 
     let forwarding = |value| cluster.machine(third).sysctl("net.ipv6.conf.all.forwarding", value);
     forwarding("0")?;
-    is_refused(&apply("fd00:20::/64")?, &["on edge-3: ", "net.ipv6.conf.all.forwarding"])?;
+    expect_refused(&apply("fd00:20::/64")?, &["on edge-3: ", "net.ipv6.conf.all.forwarding"])?;
     forwarding("1")?;
     let revision = &node.json(&["status"])?["config_revision"];
     ensure!(revision == 3, "a refused file was committed: revision {revision}");
     bridge.ping()
 }
 
-fn last_enforceable(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+fn last_enforceable(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let third = Edge::named("edge-3")?;
-    let reports = |bridge: &Bridge, code: &str, text: &str| {
-        eventually(PATIENCE, || {
+    let reports = |bridge: &ClusterFixture, code: &str, text: &str| {
+        eventually(TIMEOUT, || {
             let node = bridge.cluster.node(third);
             let raised = health(node, code)?.context(format!("{code} is not raised"))?;
-            ensure!(raised.contains(text), "{code} says {raised}");
-            ensure!(node.tell(&["status", "--check"])?.code != Some(0), "status --check is clean");
+            ensure!(raised.contains(text), "{code} reports {raised}");
+            ensure!(node.cli(&["status", "--check"])?.code != Some(0), "status --check is clean");
             Ok(())
         })
     };
     bridge.cluster.stop(third)?;
     bridge.cluster.machine(third).address(LINK_DEVICE, IN_SITE)?;
     bridge.cluster.any()?.apply(&with_site(SITE))?;
-    // The first start meets the revision in the log of the others, the second one in its own.
+    // At the first start the node receives the revision from the others; at the second it is in its own log.
     for _ in 0..2 {
         bridge.cluster.restart(third)?;
         reports(&bridge, "config-not-enforced", "serving revision 1")?;
@@ -127,7 +132,7 @@ fn last_enforceable(bed: &Bed) -> Result {
     bridge.cluster.machine(third).address(LINK_DEVICE, "10.99.200.1/16")?;
     bridge.cluster.restart(third)?;
     reports(&bridge, "config-unusable", "10.99.200.1")?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let elsewhere = |it: &Placement| it.owner.is_some_and(|owner| owner != third);
         ensure!(
             bridge.cluster.placement()?.iter().all(elsewhere),
@@ -141,7 +146,7 @@ fn last_enforceable(bed: &Bed) -> Result {
     remove("10.99.200.1/16")?;
     reports(&bridge, "config-not-enforced", "serving revision 1")?;
     remove(IN_SITE)?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let raised = health(bridge.cluster.node(third), "config-not-enforced")?;
         ensure!(raised.is_none(), "the repaired host still reports {raised:?}");
         let route = bridge.cluster.machine(third).ip("route get 172.16.5.9")?;
@@ -151,22 +156,22 @@ fn last_enforceable(bed: &Bed) -> Result {
     bridge.ping()
 }
 
-fn selectors(bed: &Bed) -> Result {
+fn selectors(env: &TestEnv) -> Result {
     let with = |count: usize| {
         let others: String = (1..count).map(|n| format!("\"10.11.{n}.0/24\", ")).collect();
         Gateway::default().toml().replace(&format!("\"{NET}\", \"{NET6}\""), &format!("{others}\"{NET}\""))
     };
     let wide = |it| Connection { remote_ts: vec!["10.0.0.0/8".to_owned()], vips: vec!["0.0.0.0"], ..it };
-    let connected = Connected::loaded(bed, &Gateway::default(), &Settings::default(), wide)?;
+    let connected = Connected::loaded(env, &Gateway::default(), &Settings::default(), wide)?;
     connected.node.apply(&with(255))?;
     connected.client.initiate(ALICE)?;
     let complete = || {
-        let count = connected.client.only(ALICE)?.child()?.remote_ts.len();
+        let count = connected.client.only_sa(ALICE)?.child()?.remote_ts.len();
         ensure!(count == 255, "the client has {count} of 255 selectors");
         connected.ping()
     };
     complete()?;
     connected.client.rekey_child(ALICE)?;
     complete()?;
-    is_refused(&on_file(&connected.node, &["check"], &with(256))?, &["256 entries"])
+    expect_refused(&run_on_file(&connected.node, &["check"], &with(256))?, &["256 entries"])
 }

@@ -1,54 +1,54 @@
-//! Connect with a shared key and inner addresses, ping, download, upload: over all suites chosen pairwise, over IPv4
-//! and IPv6 inside.
+//! Connects with a PSK and inner addresses, then pings, downloads and uploads over inner IPv4 and IPv6, with a pairwise
+//! selection of all suites.
 //!
-//! The client offers one suite at a time and the gateway takes all of them, so every row proves that the suite was
-//! understood, chosen and right in both directions.
+//! The client offers one suite at a time and the gateway accepts all, so each row shows that the suite was parsed,
+//! selected and works in both directions.
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE, MIB, both_ways, server};
+use crate::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE, MIB, server, transfer_both_ways};
 use crate::net::charon::{Connection, Settings};
-use crate::net::world::Bed;
+use crate::net::world::TestEnv;
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "s1-connect", what: "connect, ping, 256 MiB down and up, AES-GCM", run: connect },
+    Scenario { name: "s1-connect", description: "connect, ping, 256 MiB down and up, AES-GCM", run: connect },
     Scenario {
         name: "s1-connect-chacha",
-        what: "the same with ChaCha20-Poly1305 and Curve25519",
+        description: "connect, ping and transfer with ChaCha20-Poly1305 and Curve25519",
         run: connect_chacha,
     },
     Scenario {
         name: "s1-at-once",
-        what: "the first packets after connecting arrive, twenty times",
+        description: "the first packets after connecting arrive, twenty times",
         run: at_once,
     },
     Scenario {
         name: "s1-suites",
-        what: "every pair of IKE cipher, PRF, group, ESP suite and family",
+        description: "every pair of IKE cipher, PRF, group, ESP suite and family",
         run: suites,
     },
 ];
 
-fn connect(bed: &Bed) -> Result {
-    large(bed, IKE, ESP)
+fn connect(env: &TestEnv) -> Result {
+    large_transfer(env, IKE, ESP)
 }
 
-fn connect_chacha(bed: &Bed) -> Result {
-    large(bed, "chacha20poly1305-prfsha256-x25519", "chacha20poly1305")
+fn connect_chacha(env: &TestEnv) -> Result {
+    large_transfer(env, "chacha20poly1305-prfsha256-x25519", "chacha20poly1305")
 }
 
-fn large(bed: &Bed, ike: &str, esp: &str) -> Result {
+fn large_transfer(env: &TestEnv, ike: &str, esp: &str) -> Result {
     let gateway = Gateway { ike: vec![ike.to_owned()], esp: vec![esp.to_owned()], ..Gateway::default() };
     let connected =
-        Connected::with(bed, &gateway, &Settings::default(), |connection| connection.suites(ike, esp))?;
-    let sa = connected.client.only(ALICE)?;
+        Connected::with(env, &gateway, &Settings::default(), |connection| connection.suites(ike, esp))?;
+    let sa = connected.client.only_sa(ALICE)?;
     ensure!(sa.virtual_addresses.len() == 2, "inner addresses {:?}", sa.virtual_addresses);
     for ipv6 in [false, true] {
         connected.world.ping(server(ipv6), 3)?;
         let bytes = if ipv6 { 16 * MIB } else { 256 * MIB };
-        let (down, up) = both_ways(&connected.world.client, server(ipv6), bytes)?;
-        bed.note(format_args!(
+        let (down, up) = transfer_both_ways(&connected.world.client, server(ipv6), bytes)?;
+        env.note(format_args!(
             "{}: down {:.0} Mbit/s, up {:.0} Mbit/s",
             server(ipv6),
             down.megabits_per_second(),
@@ -67,10 +67,10 @@ fn large(bed: &Bed, ike: &str, esp: &str) -> Result {
     Ok(())
 }
 
-/// Nothing may be lost between the reply of IKE_AUTH and the moment at which everything is in place.
-fn at_once(bed: &Bed) -> Result {
+/// No packet may be lost between the IKE_AUTH response and the complete installation of the SA.
+fn at_once(env: &TestEnv) -> Result {
     let connected =
-        Connected::loaded(bed, &Gateway::default(), &Settings::default(), |connection| connection)?;
+        Connected::loaded(env, &Gateway::default(), &Settings::default(), |connection| connection)?;
     for number in 0..20 {
         connected.client.initiate(ALICE)?;
         connected.ping().context(format!("connection {number}"))?;
@@ -79,7 +79,7 @@ fn at_once(bed: &Bed) -> Result {
     Ok(())
 }
 
-fn suites(bed: &Bed) -> Result {
+fn suites(env: &TestEnv) -> Result {
     let rows = pairwise(&[CIPHERS.len(), PRFS.len(), GROUPS.len(), ESPS.len(), 2]);
     let names: Vec<(String, &str, bool)> = rows
         .iter()
@@ -93,19 +93,19 @@ fn suites(bed: &Bed) -> Result {
         esp: ESPS.iter().map(|esp| (*esp).to_owned()).collect(),
         ..Gateway::default()
     };
-    let connected = Connected::loaded(bed, &gateway, &Settings::default(), |connection| connection)?;
+    let connected = Connected::loaded(env, &gateway, &Settings::default(), |connection| connection)?;
     for (ike, esp, ipv6) in &names {
         let row = format!("{ike} / {esp} / {}", if *ipv6 { "IPv6" } else { "IPv4" });
         let one = || -> Result {
             connected.client.load(&Connection::client(ALICE).suites(ike, esp))?;
             connected.client.initiate(ALICE)?;
             connected.world.ping(server(*ipv6), 2)?;
-            both_ways(&connected.world.client, server(*ipv6), 2 * MIB)?;
+            transfer_both_ways(&connected.world.client, server(*ipv6), 2 * MIB)?;
             connected.client.terminate(ALICE)
         };
         one().context(row)?;
     }
-    bed.note(format_args!("{} combinations", names.len()));
+    env.note(format_args!("{} combinations", names.len()));
     Ok(())
 }
 
@@ -123,7 +123,7 @@ const ESPS: &[&str] = &[
     "aes256-sha512",
 ];
 
-/// Few rows in which every two values of different columns meet at least once: greedy, good enough.
+/// Greedily builds a small set of rows that covers every pair of values from different columns.
 fn pairwise(sizes: &[usize]) -> Vec<Vec<usize>> {
     let mut missing = std::collections::BTreeSet::new();
     for (a, &size_a) in sizes.iter().enumerate() {
@@ -139,7 +139,7 @@ fn pairwise(sizes: &[usize]) -> Vec<Vec<usize>> {
             if row[column].is_some() {
                 continue;
             }
-            // The value that meets most of what is missing among the columns chosen so far.
+            // Pick the value that covers the most missing pairs with the columns chosen so far.
             let gain = |value: usize| {
                 let chosen = row.iter().enumerate().filter_map(|(at, chosen)| Some((at, (*chosen)?)));
                 chosen
@@ -166,14 +166,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_pair_meets() {
+    fn pairwise_covers_every_pair() {
         let sizes = [6, 3, 6, 7, 2];
         let rows = pairwise(&sizes);
         assert!(rows.len() < 60, "{} rows", rows.len());
         for a in 0..sizes.len() {
             for b in a + 1..sizes.len() {
                 for (x, y) in (0..sizes[a]).flat_map(|x| (0..sizes[b]).map(move |y| (x, y))) {
-                    assert!(rows.iter().any(|row| row[a] == x && row[b] == y), "{a}={x} never meets {b}={y}");
+                    assert!(
+                        rows.iter().any(|row| row[a] == x && row[b] == y),
+                        "no row has {a}={x} and {b}={y}"
+                    );
                 }
             }
         }

@@ -1,21 +1,22 @@
-//! A node dies at each step of each exchange; the client ends with exactly one working SA and at most a retransmission.
+//! Kills a node at each step of each exchange. The client must end with exactly one working SA, at the cost of
+//! retransmissions at most.
 //!
 //! ```text
 //!   client ──request──> gateway: process ── commit ── send ──reply──> client
 //!          lost         Before     Uncommitted    Unsent      Sent
 //! ```
 //!
-//! The steps are made from outside, on the networks: a request that is lost has not been processed; a node that is cut
-//! off from the others cannot commit; a reply that is lost was committed and reached nobody. Requests of the gateway's
-//! own go the other way: lost on their way to the client, or their answer lost on its way back; a node that is cut off
-//! cannot commit them, and the client must never see them.
+//! Each step is produced externally, by packet filters: a dropped request has not been processed, a partitioned node
+//! cannot commit, and a dropped reply was committed but not delivered. For requests that the gateway initiates, the
+//! directions are reversed: either the request is dropped on its way to the client, or the response on its way back. A
+//! partitioned node cannot commit such a request, so the client must never see it.
 //!
-//! What a cut-off node gets is counted at its port, so that a request that it never saw proves nothing; but IKE_AUTH
-//! comes again only when others have taken over.
+//! Packets to a partitioned node are counted at its port, so that a request that never reached it does not pass the
+//! test. The exception is IKE_AUTH, which is retransmitted only after other nodes have taken over.
 //!
-//! All four moments of every exchange but these: IKE_SA_INIT is in no log, so nothing of it is uncommitted, and its reply
-//! sent is IKE_AUTH not processed; liveness begins when its time has come, and a node that was cut off before that is
-//! silent already.
+//! Every exchange is tested at all four points, with two exceptions. IKE_SA_INIT is not in the Raft log, so it has no
+//! `Uncommitted` point, and its `Sent` point equals `Before` of IKE_AUTH. A liveness check starts on a timer, and a
+//! node partitioned before that has already stopped sending.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,161 +24,195 @@ use std::time::Duration;
 use super::Scenario;
 use crate::checkers::i4_survives;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof, of_client, views};
-use crate::fixtures::single_node::{ALICE, Certified, Gateway};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, of_client, views};
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
-use crate::net::world::{Bed, eventually};
-use crate::support::ca::{Authority, Key};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
+use crate::net::world::{TestEnv, eventually};
+use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "c3-connect", what: "kills within IKE_SA_INIT and IKE_AUTH", run: connect },
+    Scenario { name: "c3-connect", description: "kills during IKE_SA_INIT and IKE_AUTH", run: connect },
     Scenario {
         name: "c3-connect-certificate",
-        what: "kills within IKE_AUTH with certificates, in fragments",
+        description: "kills during a fragmented IKE_AUTH with certificates",
         run: connect_certificate,
     },
-    Scenario { name: "c3-rekey", what: "kills within rekeys of both kinds, from both sides", run: rekey },
-    Scenario { name: "c3-delete", what: "kills within deletes, from both sides", run: delete },
-    Scenario { name: "c3-liveness", what: "kills within liveness, from the client", run: liveness },
+    Scenario {
+        name: "c3-rekey",
+        description: "kills during IKE SA and Child SA rekeys, from both sides",
+        run: rekey,
+    },
+    Scenario { name: "c3-delete", description: "kills during deletes, from both sides", run: delete },
+    Scenario {
+        name: "c3-liveness",
+        description: "kills during liveness checks by the client",
+        run: liveness,
+    },
     Scenario {
         name: "c3-liveness-by-us",
-        what: "kills within liveness, from the gateway",
-        run: liveness_by_us,
+        description: "kills during liveness checks by the gateway",
+        run: liveness_by_gateway,
     },
-    Scenario { name: "c3-five-nodes", what: "kills within exchanges, with five nodes", run: five_nodes },
+    Scenario {
+        name: "c3-five-nodes",
+        description: "kills during exchanges, with five nodes",
+        run: five_nodes,
+    },
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Exchange {
-    /// IKE_SA_INIT: on port 500.
+    /// IKE_SA_INIT, on port 500.
     Init,
-    /// IKE_AUTH: the first on port 4500.
+    /// IKE_AUTH, the first exchange on port 4500.
     Auth,
     RekeyChild,
-    RekeyChildByUs,
+    RekeyChildByGateway,
     RekeyIke,
-    RekeyIkeByUs,
+    RekeyIkeByGateway,
     Liveness,
-    LivenessByUs,
+    LivenessByGateway,
     Delete,
-    DeleteByUs,
+    DeleteByGateway,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Moment {
+enum CrashPoint {
     Before,
     Uncommitted,
     Unsent,
     Sent,
 }
 
-/// How often a request may come too late to a node that is cut off.
+/// Attempts to get a request to a partitioned node before another node takes over.
 const TRIES: u32 = 5;
-/// How long a request has to be processed at a node that cannot commit it.
-const ON_ITS_WAY: Duration = Duration::from_millis(150);
-/// How long all retransmissions of the client may take, and ours to one that is gone.
-const PATIENCE: Duration = Duration::from_secs(25);
-const GONE: Duration = Duration::from_secs(100);
+/// Time given to a node that cannot commit to process a request.
+const PROCESSING_TIME: Duration = Duration::from_millis(150);
+/// Time allowed for all retransmissions by the client, and by the gateway to a client that has deleted the SA.
+const TIMEOUT: Duration = Duration::from_secs(25);
+const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// All of them.
-const EACH: &[Moment] = &[Moment::Before, Moment::Uncommitted, Moment::Unsent, Moment::Sent];
+const ALL_POINTS: &[CrashPoint] =
+    &[CrashPoint::Before, CrashPoint::Uncommitted, CrashPoint::Unsent, CrashPoint::Sent];
 
-/// Liveness begins when its time has come.
-const TIMED: &[Moment] = &[Moment::Before, Moment::Unsent, Moment::Sent];
+/// The crash points of a liveness check, which starts on a timer.
+const LIVENESS_POINTS: &[CrashPoint] = &[CrashPoint::Before, CrashPoint::Unsent, CrashPoint::Sent];
 
-/// After how much silence a side asks whether the other is there. Who has the shorter time asks.
+/// Idle time after which each side starts a liveness check. The side with the shorter time initiates.
 #[derive(Clone, Copy)]
-struct Silence {
-    ours: &'static str,
-    clients_seconds: u32,
+struct DpdDelay {
+    gateway: &'static str,
+    client_seconds: u32,
 }
 
-const LONG: Silence = Silence { ours: "60s", clients_seconds: 60 };
+const LONG: DpdDelay = DpdDelay { gateway: "60s", client_seconds: 60 };
 
-fn connect(bed: &Bed) -> Result {
-    steps(bed, 3, LONG, &[(Exchange::Init, &[Moment::Before, Moment::Unsent]), (Exchange::Auth, EACH)])
+fn connect(env: &TestEnv) -> Result {
+    steps(
+        env,
+        3,
+        LONG,
+        &[(Exchange::Init, &[CrashPoint::Before, CrashPoint::Unsent]), (Exchange::Auth, ALL_POINTS)],
+    )
 }
 
-/// Certificates on both sides make IKE_AUTH several packets each way: all of them are lost, or none.
-fn connect_certificate(bed: &Bed) -> Result {
-    let root = Authority::root("test");
+/// With certificates on both sides, IKE_AUTH is fragmented in both directions. Either all fragments are dropped or
+/// none.
+fn connect_certificate(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
     let own = root.issue("gateway", &["gw"], Key::P256);
-    let certified = Certified::new(bed.path("certificates"), &own, &root)?;
+    let certified = CertificateAuth::new(env.path("certificates"), &own, &root)?;
     let alice = root.issue("alice", &[ALICE], Key::P256);
-    let client = Connection::client(ALICE).certified(&alice, &root);
-    let gateway = Gateway { dpd: LONG.ours, certified: Some(certified), ..Gateway::default() };
-    steps_of(bed, 3, gateway, client, &[(Exchange::Auth, EACH)])
+    let client = Connection::client(ALICE).with_certificate(&alice, &root);
+    let gateway = Gateway { dpd: LONG.gateway, certified: Some(certified), ..Gateway::default() };
+    run_steps(env, 3, gateway, client, &[(Exchange::Auth, ALL_POINTS)])
 }
 
-fn rekey(bed: &Bed) -> Result {
-    use Exchange::{RekeyChild, RekeyChildByUs, RekeyIke, RekeyIkeByUs};
-    steps(bed, 3, LONG, &[(RekeyChild, EACH), (RekeyIke, EACH), (RekeyChildByUs, EACH), (RekeyIkeByUs, EACH)])
+fn rekey(env: &TestEnv) -> Result {
+    use Exchange::{RekeyChild, RekeyChildByGateway, RekeyIke, RekeyIkeByGateway};
+    steps(
+        env,
+        3,
+        LONG,
+        &[
+            (RekeyChild, ALL_POINTS),
+            (RekeyIke, ALL_POINTS),
+            (RekeyChildByGateway, ALL_POINTS),
+            (RekeyIkeByGateway, ALL_POINTS),
+        ],
+    )
 }
 
-fn delete(bed: &Bed) -> Result {
-    // A client whose answer is lost has nothing left that could answer again: we ask for a minute.
-    let by_us = bed.choose(&[Moment::Before, Moment::Uncommitted, Moment::Sent][..], EACH);
-    steps(bed, 3, LONG, &[(Exchange::Delete, EACH), (Exchange::DeleteByUs, by_us)])
+fn delete(env: &TestEnv) -> Result {
+    // If its response is lost, the client has no SA left to respond with, and the gateway retransmits for a minute.
+    let by_gateway =
+        env.choose(&[CrashPoint::Before, CrashPoint::Uncommitted, CrashPoint::Sent][..], ALL_POINTS);
+    steps(env, 3, LONG, &[(Exchange::Delete, ALL_POINTS), (Exchange::DeleteByGateway, by_gateway)])
 }
 
-fn liveness(bed: &Bed) -> Result {
-    steps(bed, 3, Silence { clients_seconds: 2, ..LONG }, &[(Exchange::Liveness, TIMED)])
+fn liveness(env: &TestEnv) -> Result {
+    steps(env, 3, DpdDelay { client_seconds: 2, ..LONG }, &[(Exchange::Liveness, LIVENESS_POINTS)])
 }
 
-fn liveness_by_us(bed: &Bed) -> Result {
-    steps(bed, 3, Silence { ours: "2s", ..LONG }, &[(Exchange::LivenessByUs, TIMED)])
+fn liveness_by_gateway(env: &TestEnv) -> Result {
+    steps(env, 3, DpdDelay { gateway: "2s", ..LONG }, &[(Exchange::LivenessByGateway, LIVENESS_POINTS)])
 }
 
-fn five_nodes(bed: &Bed) -> Result {
-    use Exchange::{Auth, Delete, RekeyChild, RekeyIkeByUs};
-    let chosen: &[Moment] = bed.choose(&[Moment::Uncommitted], EACH);
+fn five_nodes(env: &TestEnv) -> Result {
+    use Exchange::{Auth, Delete, RekeyChild, RekeyIkeByGateway};
+    let chosen: &[CrashPoint] = env.choose(&[CrashPoint::Uncommitted], ALL_POINTS);
     let exchanges =
-        [(Auth, chosen), (RekeyChild, chosen), (RekeyIkeByUs, &[Moment::Unsent]), (Delete, chosen)];
-    steps(bed, 5, LONG, &exchanges)
+        [(Auth, chosen), (RekeyChild, chosen), (RekeyIkeByGateway, &[CrashPoint::Unsent]), (Delete, chosen)];
+    steps(env, 5, LONG, &exchanges)
 }
 
-fn steps(bed: &Bed, nodes: usize, silence: Silence, exchanges: &[(Exchange, &[Moment])]) -> Result {
-    let gateway = Gateway { dpd: silence.ours, ..Gateway::default() };
-    let client = Connection { dpd_seconds: silence.clients_seconds, ..Connection::client(ALICE) };
-    steps_of(bed, nodes, gateway, client, exchanges)
+fn steps(
+    env: &TestEnv,
+    nodes: usize,
+    dpd_delay: DpdDelay,
+    exchanges: &[(Exchange, &[CrashPoint])],
+) -> Result {
+    let gateway = Gateway { dpd: dpd_delay.gateway, ..Gateway::default() };
+    let client = Connection { dpd_seconds: dpd_delay.client_seconds, ..Connection::client(ALICE) };
+    run_steps(env, nodes, gateway, client, exchanges)
 }
 
-/// All of them in one cluster, whose invariants must hold over everything.
-fn steps_of(
-    bed: &Bed,
+/// Runs all steps in one cluster, whose invariants must hold throughout.
+fn run_steps(
+    env: &TestEnv,
     nodes: usize,
     gateway: Gateway,
     client: Connection,
-    exchanges: &[(Exchange, &[Moment])],
+    exchanges: &[(Exchange, &[CrashPoint])],
 ) -> Result {
     let settings =
         Settings { retransmit_timeout: 0.4, retransmit_tries: 7, fragment_size: 576, ..Settings::default() };
-    let shape = Shape { nodes, ..Shape::default() };
-    let mut bridge = Bridge::loaded(bed, shape, &gateway, &settings)?;
+    let shape = ClusterSpec { nodes, ..ClusterSpec::default() };
+    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
     bridge.client.load(&client)?;
-    let mut proof = Proof::begin(&bridge, Extent::Whole)?;
+    let mut proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
     let mut count = 0;
-    for (exchange, moments) in exchanges {
-        for moment in *moments {
-            let what = format!("{exchange}, {moment:?}");
+    for (exchange, points) in exchanges {
+        for point in *points {
+            let what = format!("{exchange}, {point:?}");
             let mut tries = 0;
-            while !step(&mut bridge, *exchange, *moment).context(&what)? {
+            while !step(&mut bridge, *exchange, *point).context(&what)? {
                 tries += 1;
-                ensure!(tries < TRIES, "{what}: the request never came to the node that is cut off");
+                ensure!(tries < TRIES, "{what}: the request never reached the partitioned node");
             }
             proof.sample(&bridge.cluster);
             count += 1;
         }
     }
-    bed.note(format_args!("{count} steps"));
-    proof.end(bed, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+    env.note(format_args!("{count} steps"));
+    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }
 
-/// False: others had taken over before the request came, and what was to be shown was not.
-fn step(bridge: &mut Bridge, exchange: Exchange, moment: Moment) -> Result<bool> {
+/// Runs one step. Returns false if it was inconclusive because another node took over before the request arrived.
+fn step(bridge: &mut ClusterFixture, exchange: Exchange, point: CrashPoint) -> Result<bool> {
     let connecting = matches!(exchange, Exchange::Init | Exchange::Auth);
     if !of_client(&bridge.client)?.is_empty() && connecting {
         bridge.client.terminate(ALICE)?;
@@ -186,95 +221,95 @@ fn step(bridge: &mut Bridge, exchange: Exchange, moment: Moment) -> Result<bool>
         bridge.client.initiate(ALICE)?;
     }
     bridge.cluster.wait_settled()?;
-    if moment == Moment::Uncommitted && !connecting {
-        // The one that has the service address: cut off from the others it still gets what the client sends.
-        bridge.cluster.wait_still()?;
+    if point == CrashPoint::Uncommitted && !connecting {
+        // Use the node that holds the service address: it still receives the client's packets when partitioned.
+        bridge.cluster.wait_no_moves()?;
         bridge.reconnect_until(|owner| Ok(bridge.cluster.placement()?[0].owner == Some(owner)))?;
     }
     let mark = bridge.client.log_length();
-    let order = exchange.order(bridge)?;
-    let Bridge { client, cluster } = bridge;
-    // Who connects is at a node only when that has answered.
-    let mut victim = if connecting { None } else { Some(cluster.owner_of(&client.only(ALICE)?)?) };
+    let admin_command = exchange.admin_command(bridge)?;
+    let ClusterFixture { client, cluster } = bridge;
+    // A connecting client is tied to a node only once that node has responded.
+    let mut victim = if connecting { None } else { Some(cluster.owner_of(&client.only_sa(ALICE)?)?) };
     let to_victim =
-        victim.map(|edge| format!("oifname out-{edge} udp dport {} counter", exchange.on_the_wire()));
+        victim.map(|edge| format!("oifname out-{edge} udp dport {} counter", exchange.nft_match()));
 
-    // What is lost until the node is dead: messages of the client, or what the nodes send to it.
-    let to_client = format!("oifname out-client udp sport {} counter drop", exchange.on_the_wire());
-    let from_client = format!("iifname out-client udp dport {} counter drop", exchange.on_the_wire());
-    match (moment, exchange.is_ours()) {
-        (Moment::Before, false) | (Moment::Unsent, true) => cluster.fabric.rule(&from_client)?,
-        (Moment::Before, true) | (Moment::Unsent, false) => cluster.fabric.rule(&to_client)?,
-        // The request waits until we know who would process it.
-        (Moment::Uncommitted, _) if connecting => cluster.fabric.rule(&from_client)?,
-        (Moment::Uncommitted, _) => {
-            to_victim.iter().try_for_each(|rule| cluster.fabric.rule(rule))?;
+    // Until the node is killed, drop either the client's messages or the messages sent to it.
+    let to_client = format!("oifname out-client udp sport {} counter drop", exchange.nft_match());
+    let from_client = format!("iifname out-client udp dport {} counter drop", exchange.nft_match());
+    match (point, exchange.is_gateway_initiated()) {
+        (CrashPoint::Before, false) | (CrashPoint::Unsent, true) => cluster.fabric.add_rule(&from_client)?,
+        (CrashPoint::Before, true) | (CrashPoint::Unsent, false) => cluster.fabric.add_rule(&to_client)?,
+        // Hold the request back until the node that would process it is known.
+        (CrashPoint::Uncommitted, _) if connecting => cluster.fabric.add_rule(&from_client)?,
+        (CrashPoint::Uncommitted, _) => {
+            to_victim.iter().try_for_each(|rule| cluster.fabric.add_rule(rule))?;
             cluster.partition(&victim.into_iter().collect::<Vec<_>>())?;
         }
-        (Moment::Sent, _) => {}
+        (CrashPoint::Sent, _) => {}
     }
-    // Told to its owner, which cannot do it and dies; the command has nobody then who could answer it.
-    let mut in_vain = None;
-    match (&order, victim) {
-        (Some([word, spi]), Some(owner)) if moment == Moment::Uncommitted => {
-            in_vain = Some(cluster.node(owner).begin(&[word, spi])?);
+    // The command goes to the owner, which cannot commit it and is killed, so the command gets no response.
+    let mut uncommitted = None;
+    match (&admin_command, victim) {
+        (Some([verb, spi]), Some(owner)) if point == CrashPoint::Uncommitted => {
+            uncommitted = Some(cluster.node(owner).spawn_cli(&[verb, spi])?);
         }
-        (Some([word, spi]), _) => drop(cluster.any()?.must(&[word, spi])?),
+        (Some([verb, spi]), _) => drop(cluster.any()?.cli_ok(&[verb, spi])?),
         (None, _) => {}
     }
-    let mut came = true;
+    let mut arrived = true;
     std::thread::scope(|scope| -> Result {
-        let running = scope.spawn(|| match in_vain {
+        let running = scope.spawn(|| match uncommitted {
             Some(_) => Ok(()),
             None => exchange.run(client, mark),
         });
-        match moment {
-            Moment::Sent => running_ended(&running)?,
-            Moment::Uncommitted if exchange.is_ours() => std::thread::sleep(ON_ITS_WAY),
-            _ => eventually(PATIENCE, || {
-                came = cluster.fabric.met()? > 0;
-                let elsewhere = moment == Moment::Uncommitted && running.is_finished();
-                ensure!(came || elsewhere, "no message came where it is lost, or waited for");
+        match point {
+            CrashPoint::Sent => wait_finished(&running)?,
+            CrashPoint::Uncommitted if exchange.is_gateway_initiated() => std::thread::sleep(PROCESSING_TIME),
+            _ => eventually(TIMEOUT, || {
+                arrived = cluster.fabric.matched_frames()? > 0;
+                let elsewhere = point == CrashPoint::Uncommitted && running.is_finished();
+                ensure!(arrived || elsewhere, "no message reached the packet filter");
                 Ok(())
             })?,
         }
         let edge = match victim {
             Some(edge) => edge,
-            None => serves_newcomer(cluster)?,
+            None => node_of_new_client(cluster)?,
         };
         victim = Some(edge);
-        if moment == Moment::Uncommitted && connecting {
+        if point == CrashPoint::Uncommitted && connecting {
             cluster.fabric.heal()?;
             cluster.partition(&[edge])?;
-            std::thread::sleep(ON_ITS_WAY);
+            std::thread::sleep(PROCESSING_TIME);
         }
         cluster.kill(edge)?;
         cluster.heal()?;
         running.join().map_err(|_| "the client panicked")?
     })?;
-    if let Some(mut command) = in_vain {
-        let ended = command.wait_end(PATIENCE)?;
-        ensure!(!ended.success(), "a node that is cut off has done what it was told");
+    if let Some(mut command) = uncommitted {
+        let ended = command.wait_exit(TIMEOUT)?;
+        ensure!(!ended.success(), "a partitioned node executed the command");
     }
-    expect(bridge, exchange, moment, mark)?;
+    check_final_state(bridge, exchange, point, mark)?;
     if let Some(edge) = victim {
         bridge.cluster.restart(edge)?;
     }
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_balanced()?;
-    Ok(came)
+    Ok(arrived)
 }
 
-fn running_ended<T>(running: &std::thread::ScopedJoinHandle<'_, T>) -> Result {
-    eventually(PATIENCE, || {
-        ensure!(running.is_finished(), "the exchange does not end");
+fn wait_finished<T>(running: &std::thread::ScopedJoinHandle<'_, T>) -> Result {
+    eventually(TIMEOUT, || {
+        ensure!(running.is_finished(), "the exchange did not finish");
         Ok(())
     })
 }
 
-/// The node that has what came of a client's messages: an SA, or a half-open one. Where the first was lost nobody has
-/// anything, and any node is as good.
-pub(super) fn serves_newcomer(cluster: &Cluster) -> Result<Edge> {
+/// Returns the node that holds the connecting client's established or half-open SA. If the first message was dropped,
+/// no node has state and any node will do.
+pub(super) fn node_of_new_client(cluster: &Cluster) -> Result<Edge> {
     if let Some(sa) = cluster.any()?.sas()?.first() {
         return Edge::named(sa["owner"].as_str().context("the SA has no owner")?);
     }
@@ -286,18 +321,19 @@ pub(super) fn serves_newcomer(cluster: &Cluster) -> Result<Edge> {
     cluster.placement()?[0].owner.context("segment 0 has no owner")
 }
 
-/// One working SA and no more; or none after a delete.
-fn expect(bridge: &Bridge, exchange: Exchange, moment: Moment, mark: usize) -> Result {
-    let in_vain = exchange.is_ours() && moment == Moment::Uncommitted;
-    let wanted = usize::from(in_vain || !matches!(exchange, Exchange::Delete | Exchange::DeleteByUs));
-    // Where the answer to our delete died with the owner, the next one repeats it to an SA that is gone, until it gives up.
-    let repeats = matches!(exchange, Exchange::DeleteByUs | Exchange::RekeyIkeByUs);
-    eventually(if repeats { GONE } else { PATIENCE }, || {
+/// Checks that exactly one working SA exists, or none after a delete.
+fn check_final_state(bridge: &ClusterFixture, exchange: Exchange, point: CrashPoint, mark: usize) -> Result {
+    let uncommitted = exchange.is_gateway_initiated() && point == CrashPoint::Uncommitted;
+    let wanted =
+        usize::from(uncommitted || !matches!(exchange, Exchange::Delete | Exchange::DeleteByGateway));
+    // If the response to the gateway's delete was lost with the owner, the next owner retransmits until it times out.
+    let repeats = matches!(exchange, Exchange::DeleteByGateway | Exchange::RekeyIkeByGateway);
+    eventually(if repeats { GIVE_UP_TIMEOUT } else { TIMEOUT }, || {
         let sas = of_client(&bridge.client)?;
         ensure!(sas.len() == wanted, "the client has {} IKE SAs", sas.len());
-        ensure!(sas.iter().all(|sa| sa.children.len() == 1), "the client's children: {sas:?}");
+        ensure!(sas.iter().all(|sa| sa.children.len() == 1), "the client's Child SAs: {sas:?}");
         let views = views(bridge)?;
-        // The same ones everywhere.
+        // The client and every node must list the same SAs.
         match wanted {
             0 => ensure!(views.iter().all(|view| view.sas.is_empty()), "{views:?}"),
             _ => i4_survives::check(&sas, &views).must_hold("the same SAs everywhere")?,
@@ -305,61 +341,64 @@ fn expect(bridge: &Bridge, exchange: Exchange, moment: Moment, mark: usize) -> R
         Ok(())
     })?;
     if wanted == 1 {
-        // The owner may be dead since a moment ago, and its heir not at work yet.
-        eventually(PATIENCE, || bridge.ping())?;
+        // The owner may have just been killed, and the new owner may not be serving yet.
+        eventually(TIMEOUT, || bridge.ping())?;
     }
     let log = bridge.client.log_since(mark);
     for request in ["parsed CREATE_CHILD_SA request", "received DELETE"] {
-        ensure!(!in_vain || !log.contains(request), "the client saw what was not committed: {request}");
+        ensure!(
+            !uncommitted || !log.contains(request),
+            "the client received an uncommitted request: {request}"
+        );
     }
     let handshakes = log.matches("initiating IKE_SA").count();
     let allowed = match exchange {
         Exchange::Init | Exchange::Auth | Exchange::RekeyIke => 1,
         _ => 0,
     };
-    ensure!(handshakes <= allowed, "the client began {handshakes} handshakes");
+    ensure!(handshakes <= allowed, "the client initiated {handshakes} handshakes");
     Ok(())
 }
 
 impl Exchange {
-    fn is_ours(self) -> bool {
-        use Exchange::{DeleteByUs, LivenessByUs, RekeyChildByUs, RekeyIkeByUs};
-        matches!(self, DeleteByUs | LivenessByUs | RekeyChildByUs | RekeyIkeByUs)
+    fn is_gateway_initiated(self) -> bool {
+        use Exchange::{DeleteByGateway, LivenessByGateway, RekeyChildByGateway, RekeyIkeByGateway};
+        matches!(self, DeleteByGateway | LivenessByGateway | RekeyChildByGateway | RekeyIkeByGateway)
     }
 
-    /// The port, and on port 4500 the marker of IKE (RFC 3948, section 2.2), in nftables' words.
-    fn on_the_wire(self) -> &'static str {
+    /// Returns the nftables match for the port and, on port 4500, the non-ESP marker (RFC 3948, section 2.2).
+    fn nft_match(self) -> &'static str {
         if self == Exchange::Init { "500" } else { "4500 @th,64,32 0" }
     }
 
-    /// The command to a node that begins it, where it is the gateway's.
-    fn order(self, bridge: &Bridge) -> Result<Option<[String; 2]>> {
-        let word = match self {
-            Exchange::RekeyChildByUs | Exchange::RekeyIkeByUs => "rekey",
-            Exchange::DeleteByUs => "terminate",
+    /// Returns the command that makes the gateway initiate this exchange, if there is one.
+    fn admin_command(self, bridge: &ClusterFixture) -> Result<Option<[String; 2]>> {
+        let verb = match self {
+            Exchange::RekeyChildByGateway | Exchange::RekeyIkeByGateway => "rekey",
+            Exchange::DeleteByGateway => "terminate",
             _ => return Ok(None),
         };
-        let sa = bridge.cluster.sa(&bridge.client.only(ALICE)?)?;
+        let sa = bridge.cluster.sa(&bridge.client.only_sa(ALICE)?)?;
         let spi = match self {
-            Exchange::RekeyChildByUs => &sa["children"][0]["spi_in"],
+            Exchange::RekeyChildByGateway => &sa["children"][0]["spi_in"],
             _ => &sa["spi_r"],
         };
-        Ok(Some([word.to_owned(), spi.as_str().context("an SA without SPI")?.to_owned()]))
+        Ok(Some([verb.to_owned(), spi.as_str().context("an SA without SPI")?.to_owned()]))
     }
 
-    /// What the client does, or waits for.
+    /// Initiates the exchange from the client, or waits until the client sees it.
     fn run(self, client: &Charon, mark: usize) -> Result {
         match self {
-            Exchange::Init | Exchange::Auth => client.initiate_within(ALICE, PATIENCE),
+            Exchange::Init | Exchange::Auth => client.initiate_within(ALICE, TIMEOUT),
             Exchange::RekeyChild => client.rekey_child(ALICE),
             Exchange::RekeyIke => client.rekey_ike(ALICE),
             Exchange::Delete => client.terminate(ALICE),
-            Exchange::Liveness => client.wait_for_log(mark, "parsed INFORMATIONAL response", PATIENCE),
-            Exchange::LivenessByUs => client.wait_for_log(mark, "parsed INFORMATIONAL request", PATIENCE),
-            Exchange::RekeyChildByUs | Exchange::RekeyIkeByUs => {
-                client.wait_for_log(mark, "parsed CREATE_CHILD_SA request", PATIENCE)
+            Exchange::Liveness => client.wait_for_log(mark, "parsed INFORMATIONAL response", TIMEOUT),
+            Exchange::LivenessByGateway => client.wait_for_log(mark, "parsed INFORMATIONAL request", TIMEOUT),
+            Exchange::RekeyChildByGateway | Exchange::RekeyIkeByGateway => {
+                client.wait_for_log(mark, "parsed CREATE_CHILD_SA request", TIMEOUT)
             }
-            Exchange::DeleteByUs => client.wait_for_log(mark, "received DELETE for IKE_SA", PATIENCE),
+            Exchange::DeleteByGateway => client.wait_for_log(mark, "received DELETE for IKE_SA", TIMEOUT),
         }
     }
 }

@@ -1,5 +1,4 @@
-//! What was deleted stays deleted: through the death of every node, one after the other, and a replay of all that the
-//! client ever sent.
+//! A deleted SA must stay deleted while each node is killed in turn and all of the client's packets are replayed.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -9,30 +8,30 @@ use super::failover_replay::{esp_of_client, replay_all};
 use crate::checkers::i5_stays_deleted::{self, Deleted};
 use crate::checkers::i7_once;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof, of_client, views};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, of_client, views};
 use crate::fixtures::single_node::ALICE;
 use crate::net::charon::Connection;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Edge, Shape};
-use crate::net::world::{Bed, SERVICE, echo};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{ClusterSpec, Edge};
+use crate::net::world::{SERVICE, TestEnv, echo};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "c8-deleted",
-    what: "a deleted SA stays deleted through the death of every node and a replay",
+    description: "a deleted SA stays deleted after a kill of each node and a replay",
     run: deleted,
 }];
 
 const BOB: &str = "bob";
 
-fn deleted(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::default())?;
-    // One who stays, so that there is always an SA to look at.
+fn deleted(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    // Alice stays connected, so that there is always an SA to inspect; Bob's SA is deleted.
     bridge.client.load(&Connection::client(BOB))?;
-    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), Extent::Whole)?;
+    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), SnapLen::Whole)?;
     bridge.client.initiate(BOB)?;
     let inner: IpAddr = {
-        let addresses = bridge.client.only(BOB)?.virtual_addresses;
+        let addresses = bridge.client.only_sa(BOB)?.virtual_addresses;
         addresses.first().context("no inner address")?.parse().context("inner address")?
     };
     crate::net::world::echo_from(
@@ -43,7 +42,7 @@ fn deleted(bed: &Bed) -> Result {
     )?;
     let gone = of_client(&bridge.client)?.into_iter().find(|sa| sa.peer == BOB).context("bob has no SA")?;
     bridge.client.terminate(BOB)?;
-    let proof = Proof::begin(&bridge, Extent::Whole)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
     let at_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("clock")?.as_micros() as u64;
     let file = recording.stop()?;
     let packets = esp_of_client(&bridge, &file)?;
@@ -62,18 +61,18 @@ fn deleted(bed: &Bed) -> Result {
     bridge.ping()?;
     ensure!(bridge.client.sas()?.iter().all(|sa| sa.name == ALICE), "the client has more than alice's SA");
     let views = views(&bridge)?;
-    let seen = proof.end(bed, &bridge, Allowed::default())?;
+    let seen = proof.finish(env, &bridge, Allowed::default())?;
     let deleted = [Deleted { sa: gone, at_us }];
     i5_stays_deleted::check(&seen.outside, SERVICE.into(), &deleted, &views).must_hold("I5")?;
-    // Nothing of bob's came in: only what alice sent since is on the inside.
+    // None of Bob's packets may have reached the inner network.
     let mut once = i7_once::Checker::default();
     seen.for_each_inside(&bridge, |frame| {
         if frame.ip.get(12..16) == ip_octets(inner).as_deref() {
-            once.see(frame, echo::PORT);
+            once.observe(frame, echo::PORT);
         }
     })?;
     let report = once.finish(0);
-    ensure!(report.judged == 0, "{} datagrams of a deleted SA came in", report.judged);
+    ensure!(report.checked == 0, "{} datagrams of a deleted SA were accepted", report.checked);
     Ok(())
 }
 

@@ -1,52 +1,64 @@
-//! Liveness, deletes, leases, NAT, and refusals: what an administrator sees on the client's side.
+//! Dead peer detection, deletes, address leases, NAT and refusals, as seen from the client.
 
 use std::time::Duration;
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::single_node::{ALICE, Connected, Gateway, both_ways, server};
+use crate::fixtures::single_node::{ALICE, Connected, Gateway, server, transfer_both_ways};
 use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, SERVER, World, eventually};
+use crate::net::world::{SERVER, TestEnv, World, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "s3-liveness-theirs", what: "the client asks whether we live", run: liveness_theirs },
-    Scenario { name: "s3-liveness-ours", what: "we ask; a dead client's SA goes", run: liveness_ours },
-    Scenario { name: "s3-delete", what: "the client deletes, we delete", run: delete },
+    Scenario {
+        name: "s3-liveness-theirs",
+        description: "liveness checks by the client",
+        run: liveness_by_client,
+    },
+    Scenario {
+        name: "s3-liveness-ours",
+        description: "liveness checks by the gateway; a dead client's SA is deleted",
+        run: liveness_by_gateway,
+    },
+    Scenario { name: "s3-delete", description: "deletes by the client and by the gateway", run: delete },
     Scenario {
         name: "s3-same-address",
-        what: "a client that comes back gets its inner address",
+        description: "a reconnecting client gets its previous inner address",
         run: same_address,
     },
-    Scenario { name: "s3-behind-nat", what: "two clients behind one NAT", run: behind_nat },
-    Scenario { name: "s3-wrong-psk", what: "a wrong secret: AUTHENTICATION_FAILED", run: wrong_psk },
+    Scenario { name: "s3-behind-nat", description: "two clients behind one NAT", run: behind_nat },
+    Scenario { name: "s3-wrong-psk", description: "a wrong secret: AUTHENTICATION_FAILED", run: wrong_psk },
     Scenario {
         name: "s3-wrong-identity",
-        what: "an identity we do not serve: AUTHENTICATION_FAILED",
+        description: "an unknown identity: AUTHENTICATION_FAILED",
         run: wrong_identity,
     },
     Scenario {
         name: "s3-no-ike-proposal",
-        what: "no common IKE suite: NO_PROPOSAL_CHOSEN",
+        description: "no common IKE suite: NO_PROPOSAL_CHOSEN",
         run: no_ike_proposal,
     },
     Scenario {
         name: "s3-no-esp-proposal",
-        what: "no common ESP suite: NO_PROPOSAL_CHOSEN",
+        description: "no common ESP suite: NO_PROPOSAL_CHOSEN",
         run: no_esp_proposal,
     },
     Scenario {
         name: "s3-foreign-network",
-        what: "selectors outside ours: TS_UNACCEPTABLE",
+        description: "selectors outside the configured networks: TS_UNACCEPTABLE",
         run: foreign_network,
     },
-    Scenario { name: "s3-empty-pool", what: "no address left: INTERNAL_ADDRESS_FAILURE", run: empty_pool },
+    Scenario {
+        name: "s3-empty-pool",
+        description: "no address left: INTERNAL_ADDRESS_FAILURE",
+        run: empty_pool,
+    },
 ];
 
-fn liveness_theirs(bed: &Bed) -> Result {
+fn liveness_by_client(env: &TestEnv) -> Result {
     let gateway = Gateway::default();
-    let connected = Connected::with(bed, &gateway, &Settings::default(), |connection| Connection {
+    let connected = Connected::with(env, &gateway, &Settings::default(), |connection| Connection {
         dpd_seconds: 1,
         ..connection
     })?;
@@ -56,12 +68,12 @@ fn liveness_theirs(bed: &Bed) -> Result {
     connected.ping()
 }
 
-fn liveness_ours(bed: &Bed) -> Result {
+fn liveness_by_gateway(env: &TestEnv) -> Result {
     let gateway = Gateway { dpd: "1s", ..Gateway::default() };
-    let mut connected = Connected::with(bed, &gateway, &Settings::default(), |connection| connection)?;
+    let mut connected = Connected::with(env, &gateway, &Settings::default(), |connection| connection)?;
     let mark = connected.client.log_length();
     connected.client.wait_for_log(mark, "parsed INFORMATIONAL request", Duration::from_secs(10))?;
-    ensure!(connected.node.sas()?.len() == 1, "the SA is gone though the client lives");
+    ensure!(connected.node.sas()?.len() == 1, "the SA of a live client was deleted");
     connected.client.kill()?;
     eventually(Duration::from_secs(120), || {
         let left = connected.node.sas()?.len();
@@ -70,49 +82,49 @@ fn liveness_ours(bed: &Bed) -> Result {
     })
 }
 
-fn delete(bed: &Bed) -> Result {
-    let connected = Connected::new(bed)?;
+fn delete(env: &TestEnv) -> Result {
+    let connected = Connected::new(env)?;
     connected.ping()?;
     connected.client.terminate(ALICE)?;
-    no_sa_left(&connected)?;
+    wait_no_sas(&connected)?;
 
     connected.client.initiate(ALICE)?;
     connected.ping()?;
-    let spi = connected.client.only(ALICE)?.spi_r;
+    let spi = connected.client.only_sa(ALICE)?.spi_r;
     let mark = connected.client.log_length();
-    connected.node.must(&["terminate", &spi])?;
+    connected.node.cli_ok(&["terminate", &spi])?;
     connected.client.wait_for_log(mark, "received DELETE for IKE_SA", Duration::from_secs(5))?;
-    no_sa_left(&connected)?;
+    wait_no_sas(&connected)?;
     ensure!(connected.ping().is_err(), "packets flow without an SA");
     Ok(())
 }
 
-fn no_sa_left(connected: &Connected) -> Result {
+fn wait_no_sas(connected: &Connected) -> Result {
     eventually(Duration::from_secs(5), || {
         let (ours, theirs) = (connected.node.sas()?.len(), connected.client.sas()?.len());
-        ensure!(ours == 0 && theirs == 0, "{ours} SAs here and {theirs} there");
+        ensure!(ours == 0 && theirs == 0, "the gateway has {ours} SAs and the client {theirs}");
         Ok(())
     })
 }
 
-fn same_address(bed: &Bed) -> Result {
-    let connected = Connected::new(bed)?;
-    let first = connected.client.only(ALICE)?.virtual_addresses;
+fn same_address(env: &TestEnv) -> Result {
+    let connected = Connected::new(env)?;
+    let first = connected.client.only_sa(ALICE)?.virtual_addresses;
     connected.client.terminate(ALICE)?;
     connected.client.load(&Connection::client("bob"))?;
     connected.client.initiate("bob")?;
-    let other = connected.client.only("bob")?.virtual_addresses;
+    let other = connected.client.only_sa("bob")?.virtual_addresses;
     ensure!(first.iter().all(|address| !other.contains(address)), "bob got alice's {first:?}");
     connected.client.initiate(ALICE)?;
-    let again = connected.client.only(ALICE)?.virtual_addresses;
-    ensure!(first == again, "it had {first:?} and has {again:?}");
+    let again = connected.client.only_sa(ALICE)?.virtual_addresses;
+    ensure!(first == again, "the client had {first:?} and now has {again:?}");
     Ok(())
 }
 
-fn behind_nat(bed: &Bed) -> Result {
-    let world = World::behind_nat(bed)?;
+fn behind_nat(env: &TestEnv) -> Result {
+    let world = World::behind_nat(env)?;
     let node = Pontoon::start(&world, &Gateway::default().toml())?;
-    let second = world.client2.as_ref().context("the world has no second client")?;
+    let second = world.client2.as_ref().context("the test network has no second client")?;
     let mut clients = Vec::new();
     for (namespace, name) in [(&world.client, "alice"), (second, "bob")] {
         let charon = Charon::start(namespace, &world.path(name), &Settings::default())?;
@@ -123,7 +135,7 @@ fn behind_nat(bed: &Bed) -> Result {
     for _ in 0..2 {
         for (namespace, ..) in &clients {
             crate::net::world::echo_from(namespace, SERVER.into(), None, 3)?;
-            both_ways(namespace, server(false), 1 << 20)?;
+            transfer_both_ways(namespace, server(false), 1 << 20)?;
         }
     }
     let sas = node.sas()?;
@@ -140,41 +152,41 @@ fn behind_nat(bed: &Bed) -> Result {
     Ok(())
 }
 
-fn wrong_psk(bed: &Bed) -> Result {
-    refused(bed, &Gateway::default(), "AUTH_FAILED", |connection| Connection {
+fn wrong_psk(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "AUTH_FAILED", |connection| Connection {
         psk: "wrong".to_owned(),
         ..connection
     })
 }
 
-fn wrong_identity(bed: &Bed) -> Result {
+fn wrong_identity(env: &TestEnv) -> Result {
     let gateway = Gateway { remote_id: "*.example.org".to_owned(), ..Gateway::default() };
-    refused(bed, &gateway, "AUTH_FAILED", |connection| connection)
+    refused(env, &gateway, "AUTH_FAILED", |connection| connection)
 }
 
-fn no_ike_proposal(bed: &Bed) -> Result {
-    refused(bed, &Gateway::default(), "NO_PROP", |connection| {
+fn no_ike_proposal(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "NO_PROP", |connection| {
         connection.suites("aes128-sha256-modp2048", "aes128gcm16")
     })
 }
 
-fn no_esp_proposal(bed: &Bed) -> Result {
-    refused(bed, &Gateway::default(), "NO_PROP", |connection| {
+fn no_esp_proposal(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "NO_PROP", |connection| {
         connection.suites(crate::fixtures::single_node::IKE, "aes256-sha512")
     })
 }
 
-fn foreign_network(bed: &Bed) -> Result {
-    refused(bed, &Gateway::default(), "TS_UNACCEPT", |connection| Connection {
+fn foreign_network(env: &TestEnv) -> Result {
+    refused(env, &Gateway::default(), "TS_UNACCEPT", |connection| Connection {
         remote_ts: vec!["172.16.0.0/16".to_owned()],
         ..connection
     })
 }
 
-fn empty_pool(bed: &Bed) -> Result {
-    // A single usable address, and somebody has it.
+fn empty_pool(env: &TestEnv) -> Result {
+    // The pool has a single address, and bob takes it.
     let gateway = Gateway { pools: vec!["10.99.0.7/32".to_owned()], unique: "never", ..Gateway::default() };
-    let connected = Connected::loaded(bed, &gateway, &Settings::default(), |connection| Connection {
+    let connected = Connected::loaded(env, &gateway, &Settings::default(), |connection| Connection {
         vips: vec!["0.0.0.0"],
         ..connection
     })?;
@@ -183,14 +195,14 @@ fn empty_pool(bed: &Bed) -> Result {
     expect_refusal(&connected, "INT_ADDR_FAIL")
 }
 
-/// The connection fails, and the client logs the notify that says why.
+/// Checks that the connection fails and that the client logs `notify`.
 fn refused(
-    bed: &Bed,
+    env: &TestEnv,
     gateway: &Gateway,
     notify: &str,
     shape: impl FnOnce(Connection) -> Connection,
 ) -> Result {
-    let connected = Connected::loaded(bed, gateway, &Settings::default(), shape)?;
+    let connected = Connected::loaded(env, gateway, &Settings::default(), shape)?;
     expect_refusal(&connected, notify)?;
     Ok(())
 }
@@ -203,7 +215,7 @@ fn expect_refusal(connected: &Connected, notify: &str) -> Result {
     let answers: Vec<&str> = log.lines().filter(|line| line.contains("parsed IKE_")).collect();
     ensure!(
         answers.iter().any(|line| line.contains(&format!("N({notify})"))),
-        "no N({notify}) in what the client parsed: {answers:#?}"
+        "no N({notify}) in the messages that the client parsed: {answers:#?}"
     );
     Ok(())
 }

@@ -1,42 +1,42 @@
-//! A name and a password with the real client: who gets in, who does not, and owners that die between any two messages.
+//! EAP-MSCHAPv2 against strongSwan: valid and invalid credentials, and the owner killed between any two messages.
 
 use std::time::Duration;
 
 use super::Scenario;
-use super::crash_per_exchange::serves_newcomer;
+use super::crash_per_exchange::node_of_new_client;
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
-use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::cluster::Shape;
-use crate::net::world::{Bed, CLIENT, eventually};
-use crate::support::ca::{Authority, Key};
+use crate::net::world::cluster::ClusterSpec;
+use crate::net::world::{CLIENT, TestEnv, eventually};
+use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s8-eap",
-        what: "a name and a password (EAP-MSCHAPv2), a wrong one, an unknown user",
+        description: "EAP-MSCHAPv2: a valid password, a wrong one, an unknown user",
         run: passwords,
     },
     Scenario {
         name: "s8-eap-kill",
-        what: "the owner is killed between two messages of such an IKE_AUTH",
+        description: "the owner is killed between two IKE_AUTH messages of EAP-MSCHAPv2",
         run: kill,
     },
 ];
 
 pub(super) const PASSWORD: &str = "through the looking-glass";
-/// How long all retransmissions of the client may take.
-const PATIENCE: Duration = Duration::from_secs(25);
+/// Time allowed for all of the client's retransmissions.
+const TIMEOUT: Duration = Duration::from_secs(25);
 
-fn gateway(bed: &Bed, root: &Authority) -> Result<Gateway> {
+fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
     let own = root.issue("gateway", &["gw"], Key::Rsa);
-    let certified = Certified::new(bed.path("certificates"), &own, root)?.with_password(PASSWORD)?;
+    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?.with_password(PASSWORD)?;
     Ok(Gateway { certified: Some(certified), ..Gateway::default() })
 }
 
-/// The certificate of the gateway comes in fragments.
+/// Returns client settings with which the gateway's certificate is fragmented.
 pub(super) fn settings() -> Settings {
     let (retransmit_timeout, retransmit_tries) = (0.4, 7);
     Settings {
@@ -48,10 +48,10 @@ pub(super) fn settings() -> Settings {
     }
 }
 
-fn passwords(bed: &Bed) -> Result {
+fn passwords(env: &TestEnv) -> Result {
     Charon::require_passwords()?;
-    let root = Authority::root("test");
-    let connected = Connected::loaded(bed, &gateway(bed, &root)?, &settings(), |connection| connection)?;
+    let root = Ca::root("test");
+    let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
     let user = |name: &str, password: &str| Connection::client(ALICE).with_password(name, password, &root);
     let connect = |connection: &Connection| -> Result {
         connected.client.load(connection)?;
@@ -65,49 +65,49 @@ fn passwords(bed: &Bed) -> Result {
     {
         let mark = connected.client.log_length();
         connected.client.load(&user(name, password))?;
-        ensure!(connected.client.initiate(ALICE).is_err(), "{what}: it got in");
+        ensure!(connected.client.initiate(ALICE).is_err(), "{what}: the client was admitted");
         let log = connected.client.log_since(mark);
-        ensure!(log.contains("ERROR_AUTHENTICATION_FAILURE"), "{what}: the client was not told:\n{log}");
+        ensure!(log.contains("ERROR_AUTHENTICATION_FAILURE"), "{what}: the client was not notified:\n{log}");
         ensure!(connected.node.sas()?.is_empty(), "{what}: the gateway has an SA");
     }
-    // Windows tells its address in IDi and its user in EAP only.
+    // Windows sends its address in IDi, and the user name only in EAP.
     let windows = Connection { local_id: CLIENT.to_string(), ..user("WONDER\\Alice", PASSWORD) };
-    connect(&windows).context("as Windows does it")
+    connect(&windows).context("with a Windows-style identity")
 }
 
-/// Of the five messages of the client some get through; the next is lost until the node that has answered them is dead.
-fn kill(bed: &Bed) -> Result {
+/// Lets the first few of the client's five messages through, then drops the rest until the responding node is killed.
+fn kill(env: &TestEnv) -> Result {
     Charon::require_passwords()?;
-    let root = Authority::root("test");
-    let mut bridge = Bridge::loaded(bed, Shape::default(), &gateway(bed, &root)?, &settings())?;
+    let root = Ca::root("test");
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
     bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
-    for answered in bed.choose(&[1, 3][..], &[1, 2, 3, 4]) {
+    for answered in env.choose(&[1, 3][..], &[1, 2, 3, 4]) {
         kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
     }
     Ok(())
 }
 
-pub(super) fn kill_after(bridge: &mut Bridge, answered: u32) -> Result {
+pub(super) fn kill_after(bridge: &mut ClusterFixture, answered: u32) -> Result {
     bridge.cluster.wait_settled()?;
     let mark = bridge.client.log_length();
-    let Bridge { client, cluster } = &mut *bridge;
-    // IKE on port 4500, behind its marker. Each message of the client is one packet.
+    let ClusterFixture { client, cluster } = &mut *bridge;
+    // IKE on port 4500, after the non-ESP marker. Each client message is one packet.
     let matching = "iifname out-client udp dport 4500 @th,64,32 0 numgen inc mod 1000";
-    cluster.fabric.rule(&format!("{matching} >= {answered} counter drop"))?;
+    cluster.fabric.add_rule(&format!("{matching} >= {answered} counter drop"))?;
     let victim = std::thread::scope(|scope| -> Result<_> {
-        let running = scope.spawn(|| client.initiate_within(ALICE, PATIENCE));
-        eventually(PATIENCE, || {
-            ensure!(cluster.fabric.met()? > 0, "the client never sends so many");
+        let running = scope.spawn(|| client.initiate_within(ALICE, TIMEOUT));
+        eventually(TIMEOUT, || {
+            ensure!(cluster.fabric.matched_frames()? > 0, "the client sent too few messages");
             Ok(())
         })?;
-        let victim = serves_newcomer(cluster)?;
+        let victim = node_of_new_client(cluster)?;
         cluster.kill(victim)?;
         cluster.heal()?;
         running.join().map_err(|_| "the client panicked")??;
         Ok(victim)
     })?;
-    let begun = bridge.client.log_since(mark).matches("initiating IKE_SA").count();
-    ensure!(begun == 1, "the client began {begun} times");
+    let initiations = bridge.client.log_since(mark).matches("initiating IKE_SA").count();
+    ensure!(initiations == 1, "the client initiated {initiations} times");
     bridge.ping()?;
     bridge.client.terminate(ALICE)?;
     bridge.cluster.restart(victim)?;

@@ -1,50 +1,55 @@
-//! Certificates by EAP-TLS with the real client, and no RADIUS server: who gets in, owners that die after and within the
-//! handshake, and EAP as the only proof of both sides.
+//! EAP-TLS against strongSwan, without a RADIUS server: valid and invalid certificates, the owner killed during and
+//! after the handshake, and EAP-only authentication.
 //!
-//! strongSwan speaks TLS 1.2 here. Under TLS 1.3 its versions before 5.9.10 make another key than RFC 9190 wants, and break
-//! when the server says that it is content.
+//! strongSwan uses TLS 1.2 here. With TLS 1.3, versions before 5.9.10 derive a key that differs from RFC 9190, and fail
+//! on the server's success indication.
 
 use std::time::Duration;
 
 use super::Scenario;
 use super::eap_mschapv2::{kill_after, settings};
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
-use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::cluster::Shape;
-use crate::net::world::{Bed, eventually};
-use crate::support::ca::{Authority, Issued, Key};
+use crate::net::world::cluster::ClusterSpec;
+use crate::net::world::{TestEnv, eventually};
+use crate::support::ca::{Ca, Issued, Key};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s8-eap-tls",
-        what: "a certificate by EAP-TLS, rekeys, owners killed after and within the handshake; strangers",
+        description: "EAP-TLS: rekeys, owners killed during and after the handshake, invalid certificates",
         run: certificates,
     },
-    Scenario { name: "s8-eap-only", what: "EAP-TLS proves both sides, and nothing else does", run: alone },
+    Scenario {
+        name: "s8-eap-only",
+        description: "EAP-TLS alone authenticates both sides",
+        run: eap_only_authentication,
+    },
 ];
 
-/// What the client calls the server of TLS: the gateway itself.
+/// The name that the client expects of the TLS server, which is the gateway itself.
 const GATEWAY: &str = "gw";
 
-fn gateway(bed: &Bed, root: &Authority, alone: bool) -> Result<Gateway> {
+fn gateway(env: &TestEnv, root: &Ca, eap_only: bool) -> Result<Gateway> {
     let own = root.issue("gateway", &[GATEWAY], Key::Rsa);
-    let certified = Certified::new(bed.path("certificates"), &own, root)?.by_eap(alone);
+    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?.with_eap_tls(eap_only);
     Ok(Gateway { certified: Some(certified), ..Gateway::default() })
 }
 
-fn client(own: &Issued, root: &Authority) -> Connection {
-    Connection::client(ALICE).certified(own, root).by_eap(GATEWAY)
+fn client(own: &Issued, root: &Ca) -> Connection {
+    Connection::client(ALICE).with_certificate(own, root).with_eap_tls(GATEWAY)
 }
 
-fn certificates(bed: &Bed) -> Result {
+fn certificates(env: &TestEnv) -> Result {
     Charon::require_passwords()?;
-    let root = Authority::root("test");
-    // Each message of the client is one packet.
+    let root = Ca::root("test");
+    // Large enough that each client message is one packet.
     let settings = Settings { fragment_size: 1_280, ..settings() };
-    let mut bridge = Bridge::loaded(bed, Shape::default(), &gateway(bed, &root, false)?, &settings)?;
+    let mut bridge =
+        ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root, false)?, &settings)?;
     for key in [Key::Rsa, Key::P256] {
         bridge.client.load(&client(&root.issue("alice", &[ALICE], key), &root))?;
         bridge.client.initiate(ALICE).context(format!("{key:?}"))?;
@@ -54,12 +59,12 @@ fn certificates(bed: &Bed) -> Result {
         bridge.ping()?;
         bridge.client.terminate(ALICE)?;
     }
-    strangers(&bridge, &root)?;
-    bridge.client.forget_credentials()?;
+    check_invalid_certificates(&bridge, &root)?;
+    bridge.client.clear_credentials()?;
 
     bridge.client.load(&client(&root.issue("alice", &[ALICE], Key::P256), &root))?;
-    // Name, hello, two confirmations, certificate, confirmation, AUTH.
-    for answered in bed.choose(&[3, 5][..], &[1, 2, 3, 4, 5, 6]) {
+    // Identity, ClientHello, two acknowledgements, certificate, acknowledgement, AUTH.
+    for answered in env.choose(&[3, 5][..], &[1, 2, 3, 4, 5, 6]) {
         kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
     }
     bridge.client.initiate(ALICE)?;
@@ -68,43 +73,43 @@ fn certificates(bed: &Bed) -> Result {
     bridge.cluster.kill(owner)?;
     eventually(Duration::from_secs(10), || bridge.ping())?;
     let log = bridge.client.log_since(mark);
-    ensure!(!log.contains("initiating IKE_SA"), "the client had to begin anew:\n{log}");
+    ensure!(!log.contains("initiating IKE_SA"), "the client had to reconnect:\n{log}");
     bridge.client.rekey_ike(ALICE)?;
     bridge.ping()
 }
 
-fn strangers(bridge: &Bridge, root: &Authority) -> Result {
+fn check_invalid_certificates(bridge: &ClusterFixture, root: &Ca) -> Result {
     let expired = root.issue_with("alice", &[ALICE], Key::P256, |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
     let refused = [
-        ("of another authority", Authority::root("other").issue("alice", &[ALICE], Key::P256)),
+        ("issued by another CA", Ca::root("other").issue("alice", &[ALICE], Key::P256)),
         ("expired", expired),
-        ("of somebody else", root.issue("bob", &["bob"], Key::P256)),
+        ("issued to another identity", root.issue("bob", &["bob"], Key::P256)),
     ];
     for (what, own) in refused {
-        // charon would take the name out of the certificate where that does not have it; a liar says it all the same.
-        let liar = Connection { local_id: format!("fqdn:{ALICE}"), ..client(&own, root) };
-        bridge.client.forget_credentials()?;
-        bridge.client.load(&liar)?;
-        ensure!(bridge.client.initiate(ALICE).is_err(), "{what}: it got in");
+        // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
+        let impostor = Connection { local_id: format!("fqdn:{ALICE}"), ..client(&own, root) };
+        bridge.client.clear_credentials()?;
+        bridge.client.load(&impostor)?;
+        ensure!(bridge.client.initiate(ALICE).is_err(), "{what}: the client was admitted");
         ensure!(bridge.cluster.any()?.sas()?.is_empty(), "{what}: the gateway has an SA");
     }
     Ok(())
 }
 
-fn alone(bed: &Bed) -> Result {
+fn eap_only_authentication(env: &TestEnv) -> Result {
     Charon::require_passwords()?;
-    let root = Authority::root("test");
+    let root = Ca::root("test");
     let connected =
-        Connected::loaded(bed, &gateway(bed, &root, true)?, &settings(), |connection| connection)?;
+        Connected::loaded(env, &gateway(env, &root, true)?, &settings(), |connection| connection)?;
     let own = root.issue("alice", &[ALICE], Key::P256);
     let alice = Connection { eap_only: true, ..client(&own, &root) };
-    // charon keeps every authority that it has heard of, so the wrong one comes first.
-    let other = Authority::root("other").certificate;
-    connected.client.load(&Connection { authority: Some(other), ..alice.clone() })?;
-    ensure!(connected.client.initiate(ALICE).is_err(), "the client believed a strange gateway");
-    ensure!(connected.node.sas()?.is_empty(), "and the gateway has an SA");
+    // charon keeps every CA that it has loaded, so test the wrong one first.
+    let other = Ca::root("other").certificate;
+    connected.client.load(&Connection { ca: Some(other), ..alice.clone() })?;
+    ensure!(connected.client.initiate(ALICE).is_err(), "the client accepted an untrusted gateway");
+    ensure!(connected.node.sas()?.is_empty(), "the gateway has an SA");
 
     connected.client.load(&alice)?;
     connected.client.initiate(ALICE)?;
@@ -112,7 +117,7 @@ fn alone(bed: &Bed) -> Result {
     let log = connected.client.log();
     ensure!(
         log.contains("allow mutual EAP-only authentication"),
-        "the gateway has proved itself twice:\n{log}"
+        "EAP-only authentication was not used:\n{log}"
     );
     connected.client.rekey_ike(ALICE)?;
     connected.ping()

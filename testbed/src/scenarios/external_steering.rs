@@ -1,74 +1,74 @@
-//! Steering `external`: a router knows the nodes and gives every packet to one of them at random, outside and inside. Any
-//! node takes any packet of any client.
+//! `external` steering: routers on the outer and inner networks send each packet to a random node. Every node must
+//! accept any packet of any client.
 
 use std::time::{Duration, Instant};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::{ALICE, Gateway, MIB, server};
 use crate::net::charon::Settings;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Edge, Shape};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::http::Job;
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, POOL, SERVICE, http, spray};
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{POOL, SERVICE, TestEnv, http, spray};
 use crate::support::outcome::Result;
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "c9-sprayed",
-    what: "every packet at a random node: connect, rekey, kill, drain",
+    description: "each packet routed to a random node: connect, rekey, kill, drain",
     run: sprayed,
 }];
 
 const BYTES: u64 = 16 * MIB;
-const EVERY: Duration = Duration::from_millis(5);
-const PATIENCE: Duration = Duration::from_secs(20);
-const FLOWING: usize = 50;
-/// How long the router takes to see that a next hop is dead.
-const ROUTER_SEES: Duration = Duration::from_millis(300);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
+const ALIVE_REPLIES: usize = 50;
+/// Time that the router takes to detect a dead next hop.
+const ROUTER_DETECTION_TIME: Duration = Duration::from_millis(300);
 
-fn sprayed(bed: &Bed) -> Result {
-    let shape = Shape { steering: "external", ..Shape::unhurried() };
-    let mut bridge = Bridge::loaded(bed, shape, &Gateway::default(), &Settings::default())?;
+fn sprayed(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { steering: "external", ..ClusterSpec::relaxed() };
+    let mut bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
     let all: Vec<Edge> = bridge.cluster.edges().collect();
-    spread(&bridge, &all)?;
-    // Every exchange, wherever its messages come in.
+    set_next_hops(&bridge, &all)?;
+    // Every exchange must work regardless of which node receives its messages.
     bridge.client.initiate(ALICE)?;
     bridge.client.rekey_child(ALICE)?;
     bridge.client.rekey_ike(ALICE)?;
     bridge.ping()?;
 
-    let mut proof = Proof::begin(&bridge, Extent::Heads)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
+    let mut proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let owner = bridge.owner()?;
     let job = Job { server: server(false), from: None, bytes: BYTES, seed: 9, in_flight: None };
     let download = http::download_in_background(&bridge.cluster.client, job)?;
     bridge.cluster.kill(owner)?;
-    std::thread::sleep(ROUTER_SEES);
+    std::thread::sleep(ROUTER_DETECTION_TIME);
     let others: Vec<Edge> = all.iter().copied().filter(|edge| *edge != owner).collect();
-    spread(&bridge, &others)?;
+    set_next_hops(&bridge, &others)?;
     let transfer = http::finish(download)?;
     bridge.cluster.wait_settled()?;
     proof.sample(&bridge.cluster);
     bridge.cluster.restart(owner)?;
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_balanced()?;
-    spread(&bridge, &all)?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    drop(pulse);
+    set_next_hops(&bridge, &all)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    drop(probe);
 
-    // The router goes on giving packets to a drained node, which passes them on.
-    let counted = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    counted.wait_for(Instant::now(), FLOWING, PATIENCE)?;
+    // The router keeps sending packets to a drained node, which relays them.
+    let counted = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let (owner, before) = (bridge.owner()?, bridge.cluster.overflowed()?);
     bridge.cluster.drain(owner)?;
-    ensure!(bridge.owner()? != owner, "{owner} is drained and owns the tunnel");
-    counted.wait_for(Instant::now(), FLOWING, PATIENCE)?;
+    ensure!(bridge.owner()? != owner, "{owner} is drained but still owns the tunnel");
+    counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     bridge.cluster.undrain(owner)?;
     bridge.cluster.wait_balanced()?;
-    counted.wait_for(Instant::now(), FLOWING, PATIENCE)?;
+    counted.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let of_drain = counted.count();
     let overflowed = bridge.cluster.overflowed()? - before;
     drop(counted);
@@ -76,19 +76,20 @@ fn sprayed(bed: &Bed) -> Result {
     for &edge in &all {
         relayed += bridge.cluster.node(edge).metric("pontoon_esp_relayed_packets_total", "")?;
     }
-    bed.note(format_args!(
-        "{:.0} Mbit/s while the owner dies; {relayed} packets relayed; {} of {} datagrams lost by a drain",
+    env.note(format_args!(
+        "{:.0} Mbit/s across the owner's crash; {relayed} packets relayed; {} of {} datagrams lost \
+         during a drain",
         transfer.megabits_per_second(),
         of_drain.lost,
         of_drain.sent
     ));
-    ensure!(relayed > 0.0, "no node got what was another's");
-    bridge.cluster.nothing_lost(of_drain, overflowed)?;
-    proof.end(bed, &bridge, Allowed::default()).map(drop)
+    ensure!(relayed > 0.0, "no packet was relayed");
+    bridge.cluster.check_lossless(of_drain, overflowed)?;
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
 }
 
-/// Tells the routers on both sides which nodes there are.
-fn spread(bridge: &Bridge, edges: &[Edge]) -> Result {
+/// Sets the next hops of the routers on both sides to `edges`.
+fn set_next_hops(bridge: &ClusterFixture, edges: &[Edge]) -> Result {
     let outer: Vec<_> = edges.iter().map(|edge| edge.outside()).collect();
     spray::over(&bridge.cluster.client, &format!("{SERVICE}/32"), &outer)?;
     let inner: Vec<_> = edges.iter().map(|edge| edge.inside()).collect();

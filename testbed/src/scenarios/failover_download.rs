@@ -1,179 +1,213 @@
-//! The paper's third test: a download over HTTP, and in the middle of it the node that carries it fails.
+//! The paper's third test: the owning node fails in the middle of an HTTP download.
 //!
-//! The paper took 500 MB, five seconds and a pulled interface, and saw 1.63 to 1.66 s without a packet and downloads 3 to
-//! 4 s longer. Here the file is small; `cargo figures download` has the paper's size and repeats it.
+//! The paper used a 500 MB file and unplugged an interface after five seconds. It measured outages of 1.63 to 1.66 s
+//! and downloads that took 3 to 4 s longer. These scenarios use a small file; `cargo figures download` repeats the test
+//! at the paper's size.
 
 use std::time::{Duration, Instant};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::{MIB, server};
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::fault::Fault;
 use crate::net::world::http::Job;
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, http};
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{TestEnv, http};
 use crate::support::outcome::{Context as _, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "c1-owner-killed",
-        what: "kill -9 of the tunnel's owner in a download",
+        description: "kill -9 of the tunnel's owner during a download",
         run: owner_killed,
     },
     Scenario {
         name: "c1-leader-killed",
-        what: "kill -9 of a leader that owns the tunnel",
+        description: "kill -9 of a leader that owns the tunnel",
         run: leader_killed,
     },
     Scenario {
         name: "c1-other-leader-killed",
-        what: "kill -9 of a leader that does not own the tunnel",
+        description: "kill -9 of a leader that does not own the tunnel",
         run: other_leader_killed,
     },
-    Scenario { name: "c1-cut-off", what: "all cables of the owner pulled, and put in again", run: cut_off },
+    Scenario {
+        name: "c1-cut-off",
+        description: "all links of the owner go down, then up again",
+        run: cut_off,
+    },
     Scenario {
         name: "c1-interface-down",
-        what: "only the outer cable of the owner pulled, and put in again",
+        description: "only the owner's outer link goes down, then up again",
         run: interface_down,
     },
-    Scenario { name: "c1-stopped", what: "the owner's process stopped, and continued", run: stopped },
-    Scenario { name: "c1-drained", what: "the owner drained in a download: nothing lost", run: drained },
-    Scenario { name: "c1-five-nodes", what: "kill -9 of the owner among five nodes", run: five_nodes },
-    Scenario { name: "c1-seven-nodes", what: "kill -9 of the owner among seven nodes", run: seven_nodes },
+    Scenario {
+        name: "c1-stopped",
+        description: "the owner's process is suspended, then resumed",
+        run: stopped,
+    },
+    Scenario {
+        name: "c1-drained",
+        description: "the owner is drained during a download without packet loss",
+        run: drained,
+    },
+    Scenario { name: "c1-five-nodes", description: "kill -9 of the owner among five nodes", run: five_nodes },
+    Scenario {
+        name: "c1-seven-nodes",
+        description: "kill -9 of the owner among seven nodes",
+        run: seven_nodes,
+    },
     Scenario {
         name: "c1-shared-mac",
-        what: "kill -9 of the owner, steering by a shared MAC",
+        description: "kill -9 of the owner, steering by a shared MAC",
         run: shared_mac,
     },
 ];
 
-/// Lasts for two seconds or more on the machines that this runs on.
+/// Download size, chosen to take at least two seconds on the test machines.
 const BYTES: u64 = 96 * MIB;
-/// When it happens.
-const INTO: Duration = Duration::from_millis(700);
-/// How long the process stays stopped: longer than any timing of ours.
-const STOPPED: Duration = Duration::from_secs(2);
-/// Octets on the way where every datagram is counted.
+/// Time from the start of the download to the fault.
+const FAULT_DELAY: Duration = Duration::from_millis(700);
+/// Duration of the suspension; longer than any cluster timeout.
+const SUSPEND_TIME: Duration = Duration::from_secs(2);
+/// Limit on bytes in flight for scenarios that count every datagram.
 const IN_FLIGHT: usize = 64 << 10;
-/// One datagram this often besides the download.
-const EVERY: Duration = Duration::from_millis(5);
-/// The paper's handover: what lasts longer is no progress. A busy machine with a debug build meets it easily.
-const PAPER: Duration = Duration::from_millis(1_630);
+/// Interval of the probe datagrams sent alongside the download.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// The paper's failover time, used as the upper bound. A debug build on a busy machine meets it easily.
+const PAPER_OUTAGE: Duration = Duration::from_millis(1_630);
 
-fn owner_killed(bed: &Bed) -> Result {
-    in_a_download(bed, Shape::default(), Fault::Killed, |_, _| Ok(true))
+fn owner_killed(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::Killed, |_, _| Ok(true))
 }
 
-fn leader_killed(bed: &Bed) -> Result {
-    in_a_download(bed, Shape::default(), Fault::Killed, |cluster, owner| Ok(cluster.leader()? == owner))
+fn leader_killed(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::Killed, |cluster, owner| {
+        Ok(cluster.leader()? == owner)
+    })
 }
 
-fn cut_off(bed: &Bed) -> Result {
-    in_a_download(bed, Shape::default(), Fault::CutOff, |_, _| Ok(true))
+fn cut_off(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::CutOff, |_, _| Ok(true))
 }
 
-fn interface_down(bed: &Bed) -> Result {
-    in_a_download(bed, Shape::default(), Fault::OuterCable, |_, _| Ok(true))
+fn interface_down(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::OuterLinkDown, |_, _| Ok(true))
 }
 
-fn stopped(bed: &Bed) -> Result {
-    in_a_download(bed, Shape::default(), Fault::Stopped(STOPPED), |_, _| Ok(true))
+fn stopped(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::default(), Fault::Stopped(SUSPEND_TIME), |_, _| Ok(true))
 }
 
-fn drained(bed: &Bed) -> Result {
-    in_a_download(bed, Shape::unhurried(), Fault::Drained, |_, _| Ok(true))
+fn drained(env: &TestEnv) -> Result {
+    fail_owner_during_download(env, ClusterSpec::relaxed(), Fault::Drained, |_, _| Ok(true))
 }
 
-fn five_nodes(bed: &Bed) -> Result {
-    in_a_download(bed, Shape { nodes: 5, ..Shape::default() }, Fault::Killed, |_, _| Ok(true))
+fn five_nodes(env: &TestEnv) -> Result {
+    fail_owner_during_download(
+        env,
+        ClusterSpec { nodes: 5, ..ClusterSpec::default() },
+        Fault::Killed,
+        |_, _| Ok(true),
+    )
 }
 
-fn seven_nodes(bed: &Bed) -> Result {
-    in_a_download(bed, Shape { nodes: 7, ..Shape::default() }, Fault::Killed, |_, _| Ok(true))
+fn seven_nodes(env: &TestEnv) -> Result {
+    fail_owner_during_download(
+        env,
+        ClusterSpec { nodes: 7, ..ClusterSpec::default() },
+        Fault::Killed,
+        |_, _| Ok(true),
+    )
 }
 
-fn shared_mac(bed: &Bed) -> Result {
-    let shape = Shape { steering: "shared-mac", ..Shape::default() };
-    in_a_download(bed, shape, Fault::Killed, |_, _| Ok(true))
+fn shared_mac(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { steering: "shared-mac", ..ClusterSpec::default() };
+    fail_owner_during_download(env, shape, Fault::Killed, |_, _| Ok(true))
 }
 
-/// An owner with this property fails in the middle of a download.
-fn in_a_download(
-    bed: &Bed,
-    shape: Shape,
+/// Injects `fault` during a download, into an owner that satisfies `wanted`.
+fn fail_owner_during_download(
+    env: &TestEnv,
+    shape: ClusterSpec,
     fault: Fault,
     wanted: impl Fn(&Cluster, Edge) -> Result<bool>,
 ) -> Result {
-    let mut bridge = Bridge::connected(bed, shape)?;
+    let mut bridge = ClusterFixture::connected(env, shape)?;
     let owner = bridge.reconnect_until(|owner| wanted(&bridge.cluster, owner))?;
-    let gap = download_through(bed, &mut bridge, fault, owner)?;
-    // A planned move has no gap to speak of; the others must beat what the paper had with kernel patches.
-    ensure!(gap < PAPER, "{} ms without an answer", gap.as_millis());
+    let gap = download_with_fault(env, &mut bridge, fault, owner)?;
+    // A planned move causes almost no outage; failures must beat the paper's result, which needed kernel patches.
+    ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
     Ok(())
 }
 
-fn other_leader_killed(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::default())?;
+fn other_leader_killed(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
     let leader = bridge.cluster.leader()?;
     bridge.reconnect_until(|owner| Ok(owner != leader))?;
-    let gap = download_through(bed, &mut bridge, Fault::Killed, leader)?;
-    ensure!(gap < PAPER, "{} ms without an answer", gap.as_millis());
+    let gap = download_with_fault(env, &mut bridge, Fault::Killed, leader)?;
+    ensure!(gap < PAPER_OUTAGE, "outage of {} ms", gap.as_millis());
     Ok(())
 }
 
-/// Downloads, lets `edge` fail in the middle, mends it, and proves everything; gives the longest silence.
-fn download_through(bed: &Bed, bridge: &mut Bridge, fault: Fault, edge: Edge) -> Result<Duration> {
-    let mut proof = Proof::begin(bridge, Extent::Heads)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    // What fills every queue also overflows one, whether something moves or not.
+/// Fails `edge` during a download, repairs it and checks the invariants. Returns the longest outage.
+fn download_with_fault(
+    env: &TestEnv,
+    bridge: &mut ClusterFixture,
+    fault: Fault,
+    edge: Edge,
+) -> Result<Duration> {
+    let mut proof = InvariantCheck::start(bridge, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    // An unthrottled download overflows some queue even when no segment moves.
     let in_flight = (fault == Fault::Drained).then_some(IN_FLIGHT);
     let job = Job { server: server(false), from: None, bytes: BYTES, seed: 1, in_flight };
     let download = http::download_in_background(&bridge.cluster.client, job)?;
-    std::thread::sleep(INTO);
+    std::thread::sleep(FAULT_DELAY);
     ensure!(!download.is_finished(), "the download ended before the fault");
-    let struck = Instant::now();
-    fault.strike(&mut bridge.cluster, edge)?;
+    let injected_at = Instant::now();
+    fault.inject(&mut bridge.cluster, edge)?;
     if let Fault::Stopped(time) = fault {
         std::thread::sleep(time);
-        fault.mend(&mut bridge.cluster, edge)?;
+        fault.repair(&mut bridge.cluster, edge)?;
     }
     let transfer = http::finish(download)?;
-    let silence = pulse.longest_silence(struck);
+    let outage = probe.longest_silence(injected_at);
     proof.sample(&bridge.cluster);
-    if matches!(fault, Fault::CutOff | Fault::OuterCable) {
-        std::thread::sleep((struck + KERNEL_ASKS).saturating_duration_since(Instant::now()));
+    if matches!(fault, Fault::CutOff | Fault::OuterLinkDown) {
+        std::thread::sleep((injected_at + NEIGHBOUR_TIMEOUT).saturating_duration_since(Instant::now()));
     }
     if !matches!(fault, Fault::Stopped(_)) {
-        fault.mend(&mut bridge.cluster, edge)?;
+        fault.repair(&mut bridge.cluster, edge)?;
     }
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_balanced()?;
     bridge.ping()?;
-    let counted = pulse.count();
-    bed.note(format_args!(
-        "{fault:?} of {edge}: {:.0} ms without an answer, {} of {} datagrams lost, {} came twice, {:.0} Mbit/s",
-        silence.as_secs_f64() * 1e3,
+    let counted = probe.count();
+    env.note(format_args!(
+        "{fault:?} of {edge}: outage of {:.0} ms, {} of {} datagrams lost, {} duplicated, {:.0} Mbit/s",
+        outage.as_secs_f64() * 1e3,
         counted.lost,
         counted.sent,
-        counted.doubled,
+        counted.duplicated,
         transfer.megabits_per_second()
     ));
     if fault == Fault::Drained {
-        let which = format!("the numbers {:?}", pulse.lost());
-        bridge.cluster.nothing_lost(counted, 0).context(which)?;
+        let which = format!("sequence numbers {:?}", probe.lost());
+        bridge.cluster.check_lossless(counted, 0).context(which)?;
     }
-    drop(pulse);
+    drop(probe);
     let late_max = if matches!(fault, Fault::Stopped(_)) { BATCH } else { 0 };
-    proof.end(bed, bridge, Allowed { late_max, ..Allowed::default() })?;
-    Ok(silence)
+    proof.finish(env, bridge, Allowed { late_max, ..Allowed::default() })?;
+    Ok(outage)
 }
 
-/// What was written before a cable was pulled waits in the kernel for a neighbour that does not answer. Linux asks three
-/// times, a second each, then drops it; a cable that is back earlier lets it out, long after its epoch and through no fault
-/// of the node.
-const KERNEL_ASKS: Duration = Duration::from_secs(4);
-/// Packets of one write to a socket: a process may be stopped between its last look at the clock and the write.
+/// Packets written before a link goes down wait in the kernel for neighbour resolution. Linux probes three times, one
+/// second apart, and then drops them. If the link returns earlier, they are sent long after their epoch, which the node
+/// cannot prevent.
+const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(4);
+/// Packets per socket write. A process may be suspended between its last clock check and the write.
 const BATCH: u64 = 64;

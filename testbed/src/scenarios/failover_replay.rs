@@ -1,8 +1,8 @@
-//! Everything that was captured before a takeover is sent again after it: what comes through is within the bound of
-//! `replay = "bounded"`, or nothing with `"strict"`.
+//! Replays, after a takeover, all packets captured before it. The number accepted must be within the bound of `replay =
+//! "bounded"`, or zero with `"strict"`.
 //!
-//! The client falls silent with its old owner, so that nothing but the mirrored marks (or the claimed edge) can tell the
-//! new owner what was seen.
+//! The client is muted when the old owner stops, so the new owner can learn the replay window only from the replay
+//! checkpoints (or the claimed window edge).
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,36 +13,44 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::Scenario;
 use crate::checkers::{i7_once, pcap};
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::{ALICE, Gateway};
 use crate::net::charon::Settings;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::Shape;
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::ClusterSpec;
 use crate::net::world::fabric::{Net, Port};
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, SERVICE, echo, eventually};
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{SERVICE, TestEnv, echo, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "c4-replay-bounded",
-        what: "a replay after a crash stays within the bound",
+        description: "a replay after a crash stays within the bound",
         run: bounded,
     },
-    Scenario { name: "c4-replay-strict", what: "a replay after a crash brings nothing in", run: strict },
+    Scenario {
+        name: "c4-replay-strict",
+        description: "no replayed packet is accepted after a crash",
+        run: strict,
+    },
     Scenario {
         name: "c4-replay-drained",
-        what: "a replay after a planned move brings nothing in",
+        description: "no replayed packet is accepted after a planned move",
         run: drained,
     },
-    Scenario { name: "c4-five-nodes", what: "a replay after a crash, with five nodes", run: five_nodes },
+    Scenario {
+        name: "c4-five-nodes",
+        description: "a replay after a crash, with five nodes",
+        run: five_nodes,
+    },
 ];
 
-/// One datagram this often before the crash.
-const EVERY: Duration = Duration::from_millis(2);
-/// Marks are mirrored every few milliseconds; a busy machine may be late by some more. Stated as time, counted in packets.
+/// Probe interval before the crash.
+const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+/// The bound as a time. Replay checkpoints are sent every few milliseconds, somewhat later on a busy machine.
 const BOUND: Duration = Duration::from_millis(100);
-const BOUND_PACKETS: u64 = (BOUND.as_millis() / EVERY.as_millis()) as u64;
+const BOUND_PACKETS: u64 = (BOUND.as_millis() / PROBE_INTERVAL.as_millis()) as u64;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Move {
@@ -50,40 +58,40 @@ enum Move {
     Drain,
 }
 
-fn bounded(bed: &Bed) -> Result {
-    replay(bed, Shape::unhurried(), "bounded", Move::Crash, BOUND_PACKETS)
+fn bounded(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec::relaxed(), "bounded", Move::Crash, BOUND_PACKETS)
 }
 
-fn strict(bed: &Bed) -> Result {
-    replay(bed, Shape::unhurried(), "strict", Move::Crash, 0)
+fn strict(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec::relaxed(), "strict", Move::Crash, 0)
 }
 
-fn drained(bed: &Bed) -> Result {
-    replay(bed, Shape::unhurried(), "bounded", Move::Drain, 0)
+fn drained(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec::relaxed(), "bounded", Move::Drain, 0)
 }
 
-fn five_nodes(bed: &Bed) -> Result {
-    replay(bed, Shape { nodes: 5, ..Shape::unhurried() }, "bounded", Move::Crash, BOUND_PACKETS)
+fn five_nodes(env: &TestEnv) -> Result {
+    replay(env, ClusterSpec { nodes: 5, ..ClusterSpec::relaxed() }, "bounded", Move::Crash, BOUND_PACKETS)
 }
 
-fn replay(bed: &Bed, shape: Shape, mode: &'static str, how: Move, bound: u64) -> Result {
+fn replay(env: &TestEnv, shape: ClusterSpec, mode: &'static str, how: Move, bound: u64) -> Result {
     let gateway = Gateway { replay: mode, ..Gateway::default() };
-    let mut bridge = Bridge::loaded(bed, shape, &gateway, &Settings::default())?;
+    let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &Settings::default())?;
     bridge.client.initiate(ALICE)?;
     bridge.ping()?;
-    let before = bridge.client.only(ALICE)?;
+    let before = bridge.client.only_sa(ALICE)?;
     let mark = bridge.client.log_length();
-    let proof = Proof::begin(&bridge, Extent::Whole)?;
-    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), Extent::Whole)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let recording = bridge.cluster.fabric.capture(&bridge.cluster.path("replayed.pcap"), SnapLen::Whole)?;
     let owner = bridge.owner()?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
     std::thread::sleep(Duration::from_millis(1_500));
-    bridge.cluster.fabric.rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
+    bridge.cluster.fabric.add_rule(&format!("iifname {} drop", Port::new(Net::Outside, "client")))?;
     match how {
         Move::Crash => bridge.cluster.kill(owner)?,
         Move::Drain => bridge.cluster.drain(owner)?,
     }
-    drop(pulse);
+    drop(probe);
     bridge.cluster.wait_settled()?;
     let file = recording.stop()?;
     bridge.cluster.fabric.heal()?;
@@ -98,27 +106,27 @@ fn replay(bed: &Bed, shape: Shape, mode: &'static str, how: Move, bound: u64) ->
     bridge.cluster.wait_ready()?;
     bridge.ping()?;
 
-    // What is taken for a replay though it is the client's brings one rekey about, of the child alone.
-    let after = bridge.client.only(ALICE)?;
-    ensure!((&before.spi_i, &before.spi_r) == (&after.spi_i, &after.spi_r), "the IKE SA is another one");
+    // In strict mode, fresh packets are rejected as possible replays, which triggers one rekey of the Child SA only.
+    let after = bridge.client.only_sa(ALICE)?;
+    ensure!((&before.spi_i, &before.spi_r) == (&after.spi_i, &after.spi_r), "the IKE SA changed");
     let rekeys = bridge.client.log_since(mark).matches("parsed CREATE_CHILD_SA request").count();
-    ensure!(rekeys == usize::from(mode == "strict"), "{rekeys} rekeys of the child");
+    ensure!(rekeys == usize::from(mode == "strict"), "{rekeys} Child SA rekeys");
     let allowed = Allowed { new_sas: mode == "strict", ..Allowed::default() };
-    let seen = proof.end(bed, &bridge, allowed)?;
+    let seen = proof.finish(env, &bridge, allowed)?;
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&bridge, |frame| once.see(frame, echo::PORT))?;
-    bed.note(format_args!("{mode}: {} of {sent} replayed packets came through again", once.again()));
+    seen.for_each_inside(&bridge, |frame| once.observe(frame, echo::PORT))?;
+    env.note(format_args!("{mode}: {} of {sent} replayed packets were accepted", once.duplicates()));
     ensure!(sent > 500, "only {sent} packets to replay");
     once.finish(bound).must_hold("I7")
 }
 
-/// The ESP packets of the client in a recording, as they were.
-pub fn esp_of_client(bridge: &Bridge, file: &Path) -> Result<Vec<Vec<u8>>> {
+/// Returns the client's ESP packets from a capture, unmodified.
+pub fn esp_of_client(bridge: &ClusterFixture, file: &Path) -> Result<Vec<Vec<u8>>> {
     let ports = bridge.cluster.fabric.ports()?;
     let client = Port::new(Net::Outside, "client");
     let mut packets = Vec::new();
     pcap::for_each_frame(file, |frame| {
-        // UDP to port 4500, without the marker of IKE.
+        // UDP to port 4500, without the non-ESP marker.
         let is_esp = frame.ip.get(9) == Some(&17)
             && frame.ip.get(22..24) == Some(&4500u16.to_be_bytes())
             && frame.ip.get(28..32) != Some(&[0; 4]);
@@ -130,33 +138,33 @@ pub fn esp_of_client(bridge: &Bridge, file: &Path) -> Result<Vec<Vec<u8>>> {
     Ok(packets)
 }
 
-/// Sends the client's packets again, and waits until the nodes have judged them: a replay that arrives nowhere proves
-/// nothing.
-pub fn replay_all(bridge: &Bridge, packets: Vec<Vec<u8>>) -> Result {
-    let (before, count) = (bridge.cluster.judged()?, packets.len() as u64);
-    bridge.cluster.client.within(move || send_again(&packets))??;
-    eventually(PATIENCE, || {
-        let judged = bridge.cluster.judged()? - before;
-        ensure!(judged >= count, "{judged} of {count} replayed packets were judged");
+/// Replays the client's packets and waits until the nodes have processed them, so that the test cannot pass because the
+/// packets never arrived.
+pub fn replay_all(bridge: &ClusterFixture, packets: Vec<Vec<u8>>) -> Result {
+    let (before, count) = (bridge.cluster.esp_processed()?, packets.len() as u64);
+    bridge.cluster.client.within(move || resend(&packets))??;
+    eventually(TIMEOUT, || {
+        let processed = bridge.cluster.esp_processed()? - before;
+        ensure!(processed >= count, "{processed} of {count} replayed packets were processed");
         Ok(())
     })
 }
 
-/// Sends whole IPv4 packets with UDP inside to the gateway, from the calling thread's namespace.
-pub fn send_again(packets: &[Vec<u8>]) -> Result {
+/// Sends complete IPv4 packets that carry UDP to the gateway, from the calling thread's namespace.
+pub fn resend(packets: &[Vec<u8>]) -> Result {
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).context("raw socket")?;
     let to = SocketAddr::from((SERVICE, 0)).into();
     for packet in packets {
         let mut packet = packet.clone();
-        // What was recorded on its way out has no checksum yet, where a device would have made it. None is as good.
+        // With checksum offload, packets captured on egress have no valid checksum yet. Zero means no checksum.
         packet[UDP_CHECKSUM].fill(0);
-        socket.send_to(&packet, &to).context("send a packet again")?;
-        // Slow enough for a queue not to lose what should be judged.
+        socket.send_to(&packet, &to).context("resend a packet")?;
+        // Pace the packets so that no queue overflows.
         std::thread::sleep(Duration::from_micros(100));
     }
     Ok(())
 }
 
-/// In IPv4 without options.
+/// Position of the UDP checksum in an IPv4 packet without options.
 const UDP_CHECKSUM: std::ops::Range<usize> = 26..28;
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);

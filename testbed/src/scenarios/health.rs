@@ -1,4 +1,4 @@
-//! Conditions that refuse clients or precede an outage must show in health, and the gauges must be those of one node.
+//! Conditions that refuse clients or precede an outage must raise health codes, and gauges must be per node.
 
 use std::io::Write;
 use std::process::Command;
@@ -8,43 +8,52 @@ use rcgen::{CertificateParams, date_time_ymd};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
-use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
 use crate::net::charon::{Connection, Settings};
-use crate::net::world::cluster::Shape;
+use crate::net::world::cluster::ClusterSpec;
 use crate::net::world::flood::Flood;
 use crate::net::world::monitor::Monitor;
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, SERVICE, World, eventually};
-use crate::support::ca::{Authority, Key};
+use crate::net::world::{SERVICE, TestEnv, World, eventually};
+use crate::support::ca::{Ca, Key};
 use crate::support::exec;
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "o4-certificates",
-        what: "the gateway certificate and a CA certificate near their expiry, expire, and are renewed",
+        description: "the gateway certificate and a CA certificate near their expiry, expire, and are renewed",
         run: certificates,
     },
-    Scenario { name: "o4-pool", what: "a pool becomes nearly full, full, and free again", run: pool },
-    Scenario { name: "o4-gauges", what: "each node counts only the SAs of its own segments", run: gauges },
-    Scenario { name: "o4-half-open", what: "a flood of IKE_SA_INIT raises half-open-flood", run: half_open },
+    Scenario { name: "o4-pool", description: "a pool becomes nearly full, full, and free again", run: pool },
+    Scenario {
+        name: "o4-gauges",
+        description: "each node counts only the SAs of its own segments",
+        run: gauges,
+    },
+    Scenario {
+        name: "o4-half-open",
+        description: "a flood of IKE_SA_INIT raises half-open-flood",
+        run: half_open,
+    },
     Scenario {
         name: "o4-readiness",
-        what: "a full disk and a lost link fail /healthz, /readyz and `status --check` alike",
+        description: "a full disk and a lost link fail /healthz, /readyz and `status --check` alike",
         run: readiness,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn certificates(bed: &Bed) -> Result {
-    let root = Authority::root("test");
+fn certificates(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
     let own = root.issue("gateway", &["gw"], Key::P256);
-    let certified = Certified::new(bed.path("certificates"), &own, &root)?;
+    let certified = CertificateAuth::new(env.path("certificates"), &own, &root)?;
     let gateway = Gateway { certified: Some(certified), ..Gateway::default() };
     let alice = root.issue(ALICE, &[ALICE], Key::P256);
-    let connected = Connected::loaded(bed, &gateway, &Settings::default(), |it| it.certified(&alice, &root))?;
+    let connected =
+        Connected::loaded(env, &gateway, &Settings::default(), |it| it.with_certificate(&alice, &root))?;
     let Connected { client, node, world } = &connected;
     let monitor = Monitor { node, machine: &world.gateway };
     let install = |lifetime_s: u64| {
@@ -52,7 +61,7 @@ fn certificates(bed: &Bed) -> Result {
         let until = date_time_ymd(1970, 1, 1) + Duration::from_secs(now.as_secs() + lifetime_s);
         let expire = |params: &mut CertificateParams| params.not_after = until;
         let own = root.issue_with("gateway", &["gw"], Key::P256, expire);
-        Certified::new(bed.path("certificates"), &own, &root.below("staff", expire))?;
+        CertificateAuth::new(env.path("certificates"), &own, &root.intermediate("staff", expire))?;
         node.apply(&gateway.toml())
     };
 
@@ -70,7 +79,7 @@ fn certificates(bed: &Bed) -> Result {
     let (http, body) = monitor.get("/readyz")?;
     ensure!(http == 200, "established tunnels still need the node, but /readyz answers {http}: {body}");
 
-    Certified::new(bed.path("certificates"), &own, &root)?;
+    CertificateAuth::new(env.path("certificates"), &own, &root)?;
     node.apply(&gateway.toml())?;
     for code in ["certificate-expired", "certificate-expiring", "ca-expired", "ca-expiring"] {
         monitor.wait_cleared(code)?;
@@ -79,11 +88,11 @@ fn certificates(bed: &Bed) -> Result {
     connected.ping()
 }
 
-fn pool(bed: &Bed) -> Result {
+fn pool(env: &TestEnv) -> Result {
     // Six, two and two addresses.
     let pools = ["10.99.0.0/29", "10.99.1.0/30", "10.99.2.0/30"].map(String::from).to_vec();
     let connected =
-        Connected::with(bed, &Gateway { pools, ..Gateway::default() }, &Settings::default(), |it| it)?;
+        Connected::with(env, &Gateway { pools, ..Gateway::default() }, &Settings::default(), |it| it)?;
     let Connected { client, node, world } = &connected;
     let monitor = Monitor { node, machine: &world.gateway };
     let connect = |number: u32| {
@@ -104,10 +113,10 @@ fn pool(bed: &Bed) -> Result {
     monitor.wait_cleared("pool-nearly-full")
 }
 
-fn gauges(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
-    let only_the_owner_counts = |bridge: &Bridge| {
-        eventually(PATIENCE, || {
+fn gauges(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let only_the_owner_counts = |bridge: &ClusterFixture| {
+        eventually(TIMEOUT, || {
             let owner = bridge.owner()?;
             ensure!(bridge.cluster.present().contains(&owner), "{owner} is down");
             for edge in bridge.cluster.present() {
@@ -130,26 +139,26 @@ fn gauges(bed: &Bed) -> Result {
     monitor.wait_raised("node-down", "warning").map(drop)
 }
 
-fn half_open(bed: &Bed) -> Result {
-    let world = World::new(bed)?;
+fn half_open(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
     // The suite that the flood proposes.
     let gateway = Gateway { ike: vec!["aes128gcm16-prfsha256-x25519".to_owned()], ..Gateway::default() };
     let node = Pontoon::start(&world, &gateway.toml())?;
     // Fifteen requests per segment, where four suffice.
-    let flood = Flood { to: SERVICE, from: [203, 0], per_second: 500, lasting: Duration::from_secs(8) };
+    let flood = Flood { to: SERVICE, from: [203, 0], per_second: 500, duration: Duration::from_secs(8) };
     world.client.within(move || flood.run())??;
     Monitor { node: &node, machine: &world.gateway }.wait_raised("half-open-flood", "warning").map(drop)
 }
 
-fn readiness(bed: &Bed) -> Result {
-    let world = World::new(bed)?;
+fn readiness(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
     let data = world.path("node").join("data");
     std::fs::create_dir_all(&data).context(data.display())?;
     exec::run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "none"]).arg(&data))?;
     let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
     let monitor = Monitor { node: &node, machine: &world.gateway };
     let readyz = |expected: u16| {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let (http, body) = monitor.get("/readyz")?;
             ensure!(http == expected, "/readyz answers {http}, not {expected}: {body}");
             Ok(())

@@ -4,36 +4,44 @@
 use std::net::IpAddr;
 
 use super::Scenario;
-use super::host_reconcile::{PATIENCE, wait_healthy, wait_unhealthy, wait_warning};
-use super::wire_checks::knock_at;
+use super::host_reconcile::{TIMEOUT, wait_healthy, wait_unhealthy, wait_warning};
+use super::wire_checks::send_probes;
 use crate::ensure;
 use crate::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE};
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::netns::Netns;
 use crate::net::world::networkd::Networkd;
 use crate::net::world::pontoon::Pontoon;
 use crate::net::world::{
-    Bed, CLIENT, NET, NET6, POOL, POOL6, SERVER, SERVER6, World, echo, echo_from, eventually,
+    CLIENT, NET, NET6, POOL, POOL6, SERVER, SERVER6, TestEnv, World, echo, echo_from, eventually,
 };
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "h1-ranges", what: "address ranges in remote_ts are routed and guarded", run: ranges },
-    Scenario { name: "h1-repair", what: "removed routes and a changed guard are restored", run: repair },
+    Scenario {
+        name: "h1-ranges",
+        description: "address ranges in remote_ts are routed and guarded",
+        run: ranges,
+    },
+    Scenario {
+        name: "h1-repair",
+        description: "removed routes and a changed guard are restored",
+        run: repair,
+    },
     Scenario {
         name: "h1-networkd",
-        what: "systemd-networkd removes the blackholes, also after a crash",
+        description: "systemd-networkd removes the blackholes, also after a crash",
         run: networkd,
     },
     Scenario {
         name: "h1-other-routes",
-        what: "routes of other programs inside a tunnel network",
+        description: "routes of other programs inside a tunnel network",
         run: other_routes,
     },
     Scenario {
         name: "h1-calico",
-        what: "routes with protocol 80 stay; old blackholes and `leave` clean up",
+        description: "routes with protocol 80 stay; old blackholes and `leave` clean up",
         run: calico,
     },
 ];
@@ -41,14 +49,14 @@ pub(super) const LIST: &[Scenario] = &[
 const GUARD: &str = "inet pontoon_guard";
 const IN_POOLS: [&str; 2] = ["10.99.0.77", "fd00:99::77"];
 
-fn ranges(bed: &Bed) -> Result {
+fn ranges(env: &TestEnv) -> Result {
     const GUARDED: [&str; 6] =
         ["10.20.0.10", "10.20.0.17", "10.20.0.20", "fd00:20::a", "fd00:20::11", "fd00:20::14"];
-    let world = World::new(bed)?;
+    let world = World::new(env)?;
     let mut node = Pontoon::start(&world, &site(&["10.20.0.10-10.20.0.20", "fd00:20::a-fd00:20::14"]))?;
     let wire = Wire::watch(&world)?;
-    wire.closed(&GUARDED, "without a tunnel")?;
-    wire.open(&["10.20.0.9", "10.20.0.21", "fd00:20::9", "fd00:20::15"])?;
+    wire.expect_blocked(&GUARDED, "without a tunnel")?;
+    wire.expect_forwarded(&["10.20.0.9", "10.20.0.21", "fd00:20::9", "fd00:20::15"])?;
 
     let hosts = ["10.20.0.15/32", "fd00:20::f/128"];
     hosts.iter().try_for_each(|host| world.client.address("lo", host))?;
@@ -57,23 +65,23 @@ fn ranges(bed: &Bed) -> Result {
     client.load(&Connection { vips: Vec::new(), local_ts, ..Connection::client(ALICE) })?;
     client.initiate(ALICE)?;
     for (server, from) in [(IpAddr::V4(SERVER), "10.20.0.15"), (SERVER6.into(), "fd00:20::f")] {
-        eventually(PATIENCE, || echo_from(&world.client, server, Some(ip(from)?), 3))?;
+        eventually(TIMEOUT, || echo_from(&world.client, server, Some(ip(from)?), 3))?;
     }
-    wire.closed(&["10.20.0.15", "fd00:20::f"], "with a tunnel")?;
+    wire.expect_blocked(&["10.20.0.15", "fd00:20::f"], "with a tunnel")?;
     wait_healthy(&node)?;
 
     node.kill()?;
-    wire.closed(&GUARDED, "after a crash")?;
+    wire.expect_blocked(&GUARDED, "after a crash")?;
     remove_blackholes(&world.gateway)?;
-    wire.closed(&GUARDED, "after a crash, without blackholes")
+    wire.expect_blocked(&GUARDED, "after a crash, without blackholes")
 }
 
-fn repair(bed: &Bed) -> Result {
-    let mut connected = Connected::new(bed)?;
+fn repair(env: &TestEnv) -> Result {
+    let mut connected = Connected::new(env)?;
     let (gateway, wire) = (&connected.world.gateway, Wire::watch(&connected.world)?);
     let installed = kernel_state(gateway)?;
     let restored = |what: &str| {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let found = kernel_state(gateway)?;
             ensure!(found == installed, "after {what} the kernel has\n{found}\ninstead of\n{installed}");
             Ok(())
@@ -99,46 +107,46 @@ fn repair(bed: &Bed) -> Result {
         gateway.run("nft", &[&command])?;
         restored(&command)?;
     }
-    eventually(PATIENCE, || connected.ping())?;
+    eventually(TIMEOUT, || connected.ping())?;
     wait_healthy(&connected.node)?;
     let repairs = connected.node.log().matches("guard was changed or removed").count();
     ensure!(repairs == 6, "6 changes to the guard caused {repairs} repairs");
 
     connected.node.stop()?;
     remove_blackholes(gateway)?;
-    wire.closed(&IN_POOLS, "after a stop, without blackholes")?;
+    wire.expect_blocked(&IN_POOLS, "after a stop, without blackholes")?;
     gateway.run("nft", &["flush ruleset"])?;
-    wire.open(&IN_POOLS)
+    wire.expect_forwarded(&IN_POOLS)
 }
 
-fn networkd(bed: &Bed) -> Result {
-    let mut connected = Connected::new(bed)?;
+fn networkd(env: &TestEnv) -> Result {
+    let mut connected = Connected::new(env)?;
     let (gateway, wire) = (&connected.world.gateway, Wire::watch(&connected.world)?);
     let mut networkd = Networkd::start(gateway, &connected.world.path("networkd.log"))?;
     networkd.remove_foreign_routes(gateway)?;
     wait_blackholes(gateway, 2)?;
-    eventually(PATIENCE, || connected.ping())?;
+    eventually(TIMEOUT, || connected.ping())?;
     wait_healthy(&connected.node)?;
 
     connected.node.kill()?;
     networkd.remove_foreign_routes(gateway)?;
     wait_blackholes(gateway, 0)?;
-    wire.closed(&IN_POOLS, "after a crash, with the blackholes removed by networkd")?;
+    wire.expect_blocked(&IN_POOLS, "after a crash, with the blackholes removed by networkd")?;
     connected.node.restart()?;
     connected.node.wait_ready_again()?;
     wait_blackholes(gateway, 2)?;
-    eventually(PATIENCE, || connected.ping())
+    eventually(TIMEOUT, || connected.ping())
 }
 
-fn other_routes(bed: &Bed) -> Result {
-    let world = World::new(bed)?;
+fn other_routes(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
     let node = Pontoon::start(&world, &site(&["10.20.0.0/16"]))?;
     let (gateway, wire) = (&world.gateway, Wire::watch(&world)?);
 
     // A more specific route on the inside keeps working.
     world.server.address("lo", "10.20.5.9/32")?;
     gateway.ip(&format!("route add 10.20.5.0/24 via {SERVER}"))?;
-    eventually(PATIENCE, || gateway.run("ping", &["-nqc1", "-W1", "-I", "10.10.0.2", "10.20.5.9"]))?;
+    eventually(TIMEOUT, || gateway.run("ping", &["-nqc1", "-W1", "-I", "10.10.0.2", "10.20.5.9"]))?;
     wait_healthy(&node)?;
 
     // One through the outside does not carry forwarded packets.
@@ -149,23 +157,23 @@ fn other_routes(bed: &Bed) -> Result {
     gateway.ip("route del 10.20.6.0/24")?;
     wait_healthy(&node)?;
 
-    // A route that takes the place of ours is neither replaced nor used, and does not hold up the other networks.
+    // A foreign route that displaces pontoon's is neither replaced nor used, and does not block the other networks.
     let occupant = format!("10.21.0.0/16 via {CLIENT} dev eth0 metric 50");
     gateway.ip(&format!("route add {occupant}"))?;
     // Whether `apply` reports success is not the subject here.
     let _ = node.apply(&site(&["10.20.0.0/16", "10.21.0.0/16", "10.22.0.0/16"]));
     wait_unhealthy(gateway, &node, "cut-off", "10.21.0.0/16")?;
     ensure!(gateway.ip("route get 10.22.0.1")?.contains("pontoon0"), "10.22.0.0/16 is not routed");
-    wire.closed(&["10.21.0.1"], "behind another program's route")?;
+    wire.expect_blocked(&["10.21.0.1"], "behind another program's route")?;
     gateway.ip(&format!("route del {occupant}"))?;
     wait_healthy(&node)?;
     ensure!(gateway.ip("route get 10.21.0.1")?.contains("pontoon0"), "10.21.0.0/16 is not routed");
     Ok(())
 }
 
-fn calico(bed: &Bed) -> Result {
+fn calico(env: &TestEnv) -> Result {
     let mut cluster =
-        Cluster::start(bed, Shape { nodes: 2, ..Shape::unhurried() }, &Gateway::default().toml())?;
+        Cluster::start(env, ClusterSpec { nodes: 2, ..ClusterSpec::relaxed() }, &Gateway::default().toml())?;
     let edge = Edge::named("edge-2")?;
     cluster.stop(edge)?;
     let machine = cluster.machine(edge);
@@ -179,7 +187,7 @@ fn calico(bed: &Bed) -> Result {
         machine.ip(&format!("route add {route} proto 80"))?;
     }
     let calico = routes(machine, "proto 80")?;
-    // What an earlier version leaves behind: one network is still configured, the other is not.
+    // Routes left by an earlier version: one network is still configured, the other is not.
     for network in [POOL, "10.98.0.0/16"] {
         machine.ip(&format!("route add blackhole {network} proto 80 metric 4000000"))?;
     }
@@ -196,7 +204,7 @@ fn calico(bed: &Bed) -> Result {
 
     cluster.leave(edge)?;
     wait_blackholes(cluster.machine(edge), 0)?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let tables = cluster.machine(edge).run("nft", &["list tables"])?;
         ensure!(tables.is_empty(), "after `leave` there is still {tables}");
         Ok(())
@@ -225,14 +233,14 @@ psk = {{ file = "clients.psk" }}
     )
 }
 
-/// Counts datagrams to the echo port that arrive in clear at the far end of the outer cable.
+/// Counts datagrams to the echo port that arrive in clear at the far end of the outer link.
 struct Wire<'a> {
     world: &'a World,
 }
 
 impl Wire<'_> {
-    /// Also routes the server's packets by the machine's own addresses, so that they reach it without the daemon, and gives
-    /// the machine an IPv6 default route.
+    /// Starts counting. Also routes the server's packets via the machine's own addresses, so that they reach it without
+    /// the daemon, and gives the machine an IPv6 default route.
     fn watch(world: &World) -> Result<Wire<'_>> {
         world.server.ip("route replace default via 10.10.0.2")?;
         world.server.ip("-6 route replace default via fd00:10::2")?;
@@ -248,8 +256,8 @@ impl Wire<'_> {
         Ok(Wire { world })
     }
 
-    /// Neither forwarded nor locally generated packets to these addresses leave in clear.
-    fn closed(&self, addresses: &[&str], when: &str) -> Result {
+    /// Checks that neither forwarded nor locally generated packets to these addresses leave in clear.
+    fn expect_blocked(&self, addresses: &[&str], when: &str) -> Result {
         for address in addresses {
             let leaked =
                 self.leaked(&self.world.server, address)? + self.leaked(&self.world.gateway, address)?;
@@ -258,10 +266,10 @@ impl Wire<'_> {
         Ok(())
     }
 
-    /// Packets to these addresses take the default route, which also shows that a leak would be seen.
-    fn open(&self, addresses: &[&str]) -> Result {
+    /// Checks that packets to these addresses take the default route, which also shows that a leak would be detected.
+    fn expect_forwarded(&self, addresses: &[&str]) -> Result {
         addresses.iter().try_for_each(|address| {
-            eventually(PATIENCE, || {
+            eventually(TIMEOUT, || {
                 ensure!(
                     self.leaked(&self.world.server, address)? > 0,
                     "packets to {address} are not forwarded"
@@ -273,7 +281,7 @@ impl Wire<'_> {
 
     fn leaked(&self, from: &Netns, to: &str) -> Result<u64> {
         let (before, to) = (self.count()?, ip(to)?);
-        from.within(move || knock_at(to))??;
+        from.within(move || send_probes(to))??;
         Ok(self.count()? - before)
     }
 
@@ -306,7 +314,7 @@ fn remove_blackholes(machine: &Netns) -> Result {
 }
 
 fn wait_blackholes(machine: &Netns, count: usize) -> Result {
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let found = routes(machine, "type blackhole metric 4000000")?;
         ensure!(found.lines().count() == count, "expected {count} blackholes, found: {found}");
         Ok(())

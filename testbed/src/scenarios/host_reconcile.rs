@@ -1,42 +1,47 @@
-//! The host changes under a running node: it repairs what it can, and otherwise hands its work over and says why.
+//! The host changes under a running node. The node repairs what it can; otherwise it hands over its segments and
+//! reports why.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
+use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::cluster::{Edge, Shape};
+use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::netns::Netns;
 use crate::net::world::pontoon::{Machine, Pontoon};
 use crate::net::world::{
-    Bed, CLIENT, INSIDE, INSIDE6, NODE, POOL, POOL6, SERVER, SERVER6, SERVICE, World, eventually, http,
+    CLIENT, INSIDE, INSIDE6, NODE, POOL, POOL6, SERVER, SERVER6, SERVICE, TestEnv, World, eventually, http,
 };
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "h2-announce",
-        what: "devices, MAC, TUN, addresses and routes change",
-        run: |bed| repairs(bed, "announce"),
+        description: "devices, MAC, TUN, addresses and routes change",
+        run: |env| repairs(env, "announce"),
     },
     Scenario {
         name: "h2-shared-mac",
-        what: "the same in mode shared-mac",
-        run: |bed| repairs(bed, "shared-mac"),
+        description: "host changes in mode shared-mac",
+        run: |env| repairs(env, "shared-mac"),
     },
-    Scenario { name: "h2-external", what: "the same in mode external", run: |bed| repairs(bed, "external") },
+    Scenario {
+        name: "h2-external",
+        description: "host changes in mode external",
+        run: |env| repairs(env, "external"),
+    },
     Scenario {
         name: "h2-hand-over",
-        what: "a node that cannot forward gives up its segments and the address",
+        description: "a node that cannot forward gives up its segments and the address",
         run: hand_over,
     },
 ];
 
-/// Far below the 30 s and more after which a neighbour cache would heal by itself.
-pub(super) const PATIENCE: Duration = Duration::from_secs(15);
+/// Well below the 30 s or more after which a neighbour cache would recover on its own.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The health codes about the host.
 const CODES: [&str; 7] = [
@@ -49,15 +54,21 @@ const CODES: [&str; 7] = [
     "capability-missing",
 ];
 
-/// One node, so that only a repair can bring the traffic back. Its outside is a macvlan and its inside a bridge, each on a
-/// cable that stays.
-fn repairs(bed: &Bed, steering: &'static str) -> Result {
-    let world = World::new(bed)?;
+/// Uses one node, so that only a repair can restore traffic. Its outer device is a macvlan and its inner device a
+/// bridge, each on top of a link that is never removed.
+fn repairs(env: &TestEnv, steering: &'static str) -> Result {
+    let world = World::new(env)?;
     let gateway = &*world.gateway;
     for (device, port) in [("eth0", "port0"), ("eth1", "port1")] {
-        ips(gateway, &[&format!("link set {device} down"), &format!("address flush dev {device}")])?;
-        ips(gateway, &[&format!("link set {device} name {port}"), &format!("link set {port} up")])?;
-        // The cable itself must not answer ARP for the addresses on top of it.
+        run_ip_commands(
+            gateway,
+            &[&format!("link set {device} down"), &format!("address flush dev {device}")],
+        )?;
+        run_ip_commands(
+            gateway,
+            &[&format!("link set {device} name {port}"), &format!("link set {port} up")],
+        )?;
+        // The underlying link must not answer ARP for the addresses on top of it.
         gateway.sysctl(&format!("net.ipv4.conf.{port}.arp_ignore"), "8")?;
     }
     create_outside(gateway)?;
@@ -69,13 +80,13 @@ fn repairs(bed: &Bed, steering: &'static str) -> Result {
     }
     if steering == "external" {
         world.client.ip(&format!("route add {SERVICE} via {NODE}"))?;
-        ips(
+        run_ip_commands(
             &world.server,
             &[&format!("route add {POOL} via 10.10.0.2"), &format!("route add {POOL6} via fd00:10::2")],
         )?;
     }
     let mut node = Pontoon::on(Machine { steering, ..world.machine() })?;
-    node.must(&["init", "--name", "test"])?;
+    node.cli_ok(&["init", "--name", "test"])?;
     node.apply(&Gateway::default().toml())?;
     node.wait_ready()?;
     gateway.sysctl("net.ipv4.conf.default.forwarding", "0")?;
@@ -86,7 +97,7 @@ fn repairs(bed: &Bed, steering: &'static str) -> Result {
 
     let recovers = |what: &str| -> Result {
         let took = wait_traffic(&world.client).context(format!("after {what}"))?;
-        bed.note(format_args!("{what}: traffic is back after {} ms", took.as_millis()));
+        env.note(format_args!("{what}: traffic is back after {} ms", took.as_millis()));
         wait_healthy(&node)
     };
     for (device, create) in [("eth0", create_outside as fn(&Netns) -> Result), ("eth1", create_inside)] {
@@ -110,14 +121,14 @@ fn repairs(bed: &Bed, steering: &'static str) -> Result {
         ("service addresses removed", &addresses.each_ref().map(String::as_str)),
         ("routes removed", &routes.each_ref().map(String::as_str)),
     ] {
-        ips(gateway, commands)?;
+        run_ip_commands(gateway, commands)?;
         recovers(what)?;
     }
     node.still_running()
 }
 
-fn hand_over(bed: &Bed) -> Result {
-    let bridge = Bridge::connected(bed, Shape::unhurried())?;
+fn hand_over(env: &TestEnv) -> Result {
+    let bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let cluster = &bridge.cluster;
     type Switch = fn(&Netns, Edge, bool) -> Result;
     let faults: [(&str, &str, Switch); 3] = [
@@ -133,24 +144,23 @@ fn hand_over(bed: &Bed) -> Result {
         }),
     ];
     for (code, text, switch) in faults {
-        let holder =
-            eventually(PATIENCE, || cluster.placement()?[0].owner.context("segment 0 has no owner"))?;
+        let holder = eventually(TIMEOUT, || cluster.placement()?[0].owner.context("segment 0 has no owner"))?;
         let (machine, node) = (cluster.machine(holder), cluster.node(holder));
         let start = Instant::now();
         switch(machine, holder, true)?;
         let outage = wait_traffic(&cluster.client)?;
         wait_unhealthy(machine, node, code, text)?;
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let owned = cluster.placement()?.iter().filter(|place| place.owner == Some(holder)).count();
             ensure!(owned == 0, "{holder} cannot forward and owns {owned} segments");
             Ok(())
         })?;
         let (outage, all) = (outage.as_millis(), start.elapsed().as_millis());
-        bed.note(format_args!(
+        env.note(format_args!(
             "{code}, {text}: traffic is back after {outage} ms, all segments moved after {all} ms"
         ));
         wait_traffic(&cluster.client)?;
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let cached = cluster.client.ip(&format!("neigh show {SERVICE}"))?;
             ensure!(!cached.contains(&mac(machine)?), "{holder} still holds the service address");
             Ok(())
@@ -167,19 +177,22 @@ fn hand_over(bed: &Bed) -> Result {
 }
 
 fn create_outside(gateway: &Netns) -> Result {
-    ips(gateway, &["link add eth0 link port0 type macvlan", "link set eth0 up"])?;
-    ips(gateway, &[&format!("address add {NODE}/24 dev eth0"), &format!("route add default via {CLIENT}")])
+    run_ip_commands(gateway, &["link add eth0 link port0 type macvlan", "link set eth0 up"])?;
+    run_ip_commands(
+        gateway,
+        &[&format!("address add {NODE}/24 dev eth0"), &format!("route add default via {CLIENT}")],
+    )
 }
 
 fn create_inside(gateway: &Netns) -> Result {
-    ips(
+    run_ip_commands(
         gateway,
         &["link add eth1 type bridge mcast_snooping 0", "link set port1 master eth1", "link set eth1 up"],
     )?;
     ["10.10.0.2/24", "fd00:10::2/64"].iter().try_for_each(|address| gateway.address("eth1", address))
 }
 
-pub(super) fn ips(machine: &Netns, commands: &[&str]) -> Result {
+pub(super) fn run_ip_commands(machine: &Netns, commands: &[&str]) -> Result {
     commands.iter().try_for_each(|command| machine.ip(command).map(drop))
 }
 
@@ -192,14 +205,14 @@ fn mac(machine: &Netns) -> Result<String> {
 pub(super) fn wait_traffic(client: &Netns) -> Result<Duration> {
     let start = Instant::now();
     for server in [IpAddr::V4(SERVER), SERVER6.into()] {
-        eventually(PATIENCE, || client.run("ping", &["-nqc1", "-W0.2", &server.to_string()]))?;
+        eventually(TIMEOUT, || client.run("ping", &["-nqc1", "-W0.2", &server.to_string()]))?;
     }
     Ok(start.elapsed())
 }
 
 /// Waits until the node raises no health code about its host.
 pub(super) fn wait_healthy(node: &Pontoon) -> Result {
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let mut raised = health(node)?;
         raised.retain(|(code, _)| CODES.contains(&code.as_str()));
         ensure!(raised.is_empty(), "{} reports {raised:?}", node.name());
@@ -209,7 +222,7 @@ pub(super) fn wait_healthy(node: &Pontoon) -> Result {
 
 /// Waits until the node raises `code` with a text that contains `text`.
 pub(super) fn wait_warning(node: &Pontoon, code: &str, text: &str) -> Result {
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let raised = health(node)?;
         let found = raised.iter().any(|raised| raised.0 == code && raised.1.contains(text));
         ensure!(found, "expected {code} with {text:?}, but {} reports {raised:?}", node.name());

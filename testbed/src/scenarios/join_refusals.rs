@@ -1,5 +1,5 @@
-//! Who has no business in a cluster stays outside, and both sides say why: the command, the log of the node that asked,
-//! the log of the member that was asked.
+//! Unauthorized nodes cannot join a cluster. The reason appears in the command's output, in the log of the joining
+//! node, and in the log of the member that it contacted.
 
 use std::time::Duration;
 
@@ -7,83 +7,89 @@ use raft::join::JoinToken;
 
 use super::Scenario;
 use crate::ensure;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, eventually};
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "g1-strangers",
-    what: "joins with a bad token, to another cluster, of a removed member: refused, told in both logs",
-    run: strangers,
+    description: "bad token, wrong cluster, removed member: the join is refused and both sides log it",
+    run: join_refusals,
 }];
 
-const PATIENCE: Duration = Duration::from_secs(20);
-const SHORT: &str = "1s";
+const TIMEOUT: Duration = Duration::from_secs(20);
+const SHORT_TTL: &str = "1s";
 
-fn strangers(bed: &Bed) -> Result {
-    let mut cluster = Cluster::build(bed, Shape { nodes: 4, ..Shape::default() })?;
+fn join_refusals(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::build(env, ClusterSpec { nodes: 4, ..ClusterSpec::default() })?;
     let [first, second, third, other] = cluster.edges().collect::<Vec<_>>()[..] else {
         return Err("four nodes".into());
     };
     let token = |options: &[&str]| -> Result<String> {
         let words: Vec<&str> = ["token", "create"].iter().chain(options).copied().collect();
-        Ok(cluster.node(first).must(&words)?.trim().to_owned())
+        Ok(cluster.node(first).cli_ok(&words)?.trim().to_owned())
     };
-    cluster.node(first).must(&["init", "--name", "test"])?;
-    cluster.node(other).must(&["init", "--name", "another"])?;
+    cluster.node(first).cli_ok(&["init", "--name", "test"])?;
+    cluster.node(other).cli_ok(&["init", "--name", "another"])?;
 
     let good = token(&[])?;
     let used = good.clone();
-    cluster.node(second).must(&["join", &first.advertised(), "--token", &good])?;
+    cluster.node(second).cli_ok(&["join", &first.advertised(), "--token", &good])?;
     let third_node = cluster.node(third);
-    refused(third_node, first, &used, "used up")?;
-    refused(third_node, first, &forged(&token(&[])?)?, "knows no such token")?;
-    let short = token(&["--ttl", SHORT])?;
+    expect_refused(third_node, first, &used, "used up")?;
+    expect_refused(third_node, first, &forged(&token(&[])?)?, "knows no such token")?;
+    let short = token(&["--ttl", SHORT_TTL])?;
     std::thread::sleep(Duration::from_millis(1_200));
-    refused(third_node, first, &short, "expired")?;
+    expect_refused(third_node, first, &short, "expired")?;
     for why in ["the token is used up", "the cluster knows no such token", "the token has expired"] {
-        logged(cluster.node(first), "a join is refused", why)?;
+        expect_logged(cluster.node(first), "a join is refused", why)?;
     }
-    // The token pins the authority: the newcomer itself turns away.
-    refused(third_node, other, &token(&[])?, "does not belong to the cluster")?;
-    logged(cluster.node(other), "", "handshake")?;
+    // The token pins the CA, so the joining node itself aborts.
+    expect_refused(third_node, other, &token(&[])?, "does not belong to the cluster")?;
+    expect_logged(cluster.node(other), "", "handshake")?;
     let members = cluster.node(first).json(&["members"])?;
     ensure!(
         members["members"].as_array().is_some_and(|list| list.len() == 2),
-        "strangers came in: {members}"
+        "an unauthorized node joined: {members}"
     );
 
-    // None of it has spoilt anything.
-    third_node.must(&["join", &first.advertised(), "--token", &token(&[])?])?;
+    // A valid join still works after these failures.
+    third_node.cli_ok(&["join", &first.advertised(), "--token", &token(&[])?])?;
 
-    // A member that was removed while it was away finds the door closed, though its certificate is the cluster's.
+    // A member removed while it was down is refused, although the cluster's CA issued its certificate.
     cluster.kill(third)?;
-    eventually(PATIENCE, || cluster.node(first).must(&["members", "remove", &third.to_string()]).map(drop))?;
+    eventually(TIMEOUT, || cluster.node(first).cli_ok(&["members", "remove", &third.to_string()]).map(drop))?;
     cluster.restart(third)?;
-    logged(cluster.node(first), "a connection is refused", "is no member any more")?;
-    logged(cluster.node(third), "", "no member any more")
+    expect_logged(cluster.node(first), "a connection is refused", "is no member any more")?;
+    expect_logged(cluster.node(third), "", "no member any more")
 }
 
-/// The join fails, with its reason in the command's words and in the node's own log.
-fn refused(node: &Pontoon, at: Edge, token: &str, why: &str) -> Result {
-    let told = node.tell(&["join", &at.advertised(), "--token", token])?;
-    ensure!(told.code == Some(1), "joined or ended with {:?}: {}{}", told.code, told.stdout, told.stderr);
-    ensure!(told.stderr.contains(why), "the command does not say \"{why}\": {}", told.stderr);
-    logged(node, "not taken into the cluster", why)
+/// Checks that the join fails, with `why` in the command's output and in the node's log.
+fn expect_refused(node: &Pontoon, at: Edge, token: &str, why: &str) -> Result {
+    let output = node.cli(&["join", &at.advertised(), "--token", token])?;
+    ensure!(
+        output.code == Some(1),
+        "joined or exited with {:?}: {}{}",
+        output.code,
+        output.stdout,
+        output.stderr
+    );
+    ensure!(output.stderr.contains(why), "the command's output lacks \"{why}\": {}", output.stderr);
+    expect_logged(node, "not taken into the cluster", why)
 }
 
-fn logged(node: &Pontoon, what: &str, why: &str) -> Result {
-    eventually(PATIENCE, || {
+fn expect_logged(node: &Pontoon, what: &str, why: &str) -> Result {
+    eventually(TIMEOUT, || {
         let log = node.log();
         let found = log.lines().any(|line| line.contains(what) && line.contains(why));
-        ensure!(found, "no line of {}'s log says \"{what}\" and \"{why}\"", node.name());
+        ensure!(found, "no line of {}'s log contains \"{what}\" and \"{why}\"", node.name());
         Ok(())
     })
 }
 
-/// The token with another secret, as one who has seen its number would guess it.
+/// Returns the token with a different secret, as guessed by an attacker that knows the token ID.
 fn forged(token: &str) -> Result<String> {
     let token: JoinToken = token.parse().context("token")?;
-    Ok(JoinToken { secret: JoinToken::generate(token.authority).secret, ..token }.reveal())
+    Ok(JoinToken { secret: JoinToken::generate(token.ca_fingerprint).secret, ..token }.reveal())
 }

@@ -1,4 +1,4 @@
-//! Two hundred tunnels of one client machine at once, each with traffic of its own.
+//! 200 simultaneous tunnels from one client machine, each with its own traffic.
 
 use std::time::Instant;
 
@@ -6,15 +6,18 @@ use super::Scenario;
 use crate::ensure;
 use crate::fixtures::single_node::{ALICE, Connected};
 use crate::fixtures::tunnels::Tunnels;
-use crate::net::world::Bed;
+use crate::net::world::TestEnv;
 use crate::support::outcome::Result;
 
-pub(super) const LIST: &[Scenario] =
-    &[Scenario { name: "s4-two-hundred", what: "200 tunnels at once, each with traffic", run: two_hundred }];
+pub(super) const LIST: &[Scenario] = &[Scenario {
+    name: "s4-two-hundred",
+    description: "200 tunnels at once, each with traffic",
+    run: two_hundred,
+}];
 
 const TUNNELS: usize = 200;
-fn two_hundred(bed: &Bed) -> Result {
-    let connected = Connected::new(bed)?;
+fn two_hundred(env: &TestEnv) -> Result {
+    let connected = Connected::new(env)?;
     connected.ping()?;
     let Connected { client, node, world } = connected;
     let memory_at_one = node.resident_kib()?;
@@ -22,11 +25,11 @@ fn two_hundred(bed: &Bed) -> Result {
 
     let start = Instant::now();
     let tunnels = Tunnels::connect(&client, TUNNELS)?;
-    bed.note(format_args!("{TUNNELS} tunnels in {:.1} s", start.elapsed().as_secs_f64()));
+    env.note(format_args!("{TUNNELS} tunnels in {:.1} s", start.elapsed().as_secs_f64()));
     let ours = node.sas()?;
     ensure!(ours.len() == TUNNELS, "the gateway shows {} IKE SAs", ours.len());
-    tunnels.all_carry(&world.client, &client)?;
-    bed.note(format_args!(
+    tunnels.check_all_carry_traffic(&world.client, &client)?;
+    env.note(format_args!(
         "memory {memory_at_one} KiB at 1 tunnel, {} KiB at {TUNNELS}",
         node.resident_kib()?
     ));

@@ -1,208 +1,218 @@
-//! A cluster grows, shrinks and is restarted node by node under load: no datagram is lost, no client makes a handshake.
+//! A cluster grows, shrinks and restarts node by node under load, without packet loss or new handshakes.
 
 use std::time::{Duration, Instant};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::Gateway;
 use crate::fixtures::tunnels::Tunnels;
 use crate::net::charon::Settings;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
-use crate::net::world::disk::{Strain, Trouble};
-use crate::net::world::probe::{Counted, Pulse};
-use crate::net::world::{Bed, eventually};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
+use crate::net::world::disk::{DiskFault, DiskFaultGuard};
+use crate::net::world::probe::{EchoProbe, ProbeCounts};
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "g2-grow-and-shrink",
-        what: "3, 5, 7, 3 nodes by join and leave under load: 0 lost, 0 twice",
+        description: "3, 5, 7, 3 nodes by join and leave under load: 0 lost, 0 duplicated",
         run: grow_and_shrink,
     },
     Scenario {
         name: "g2-rolling-restart",
-        what: "every node stopped and started under load: 0 lost, 0 twice",
+        description: "every node stopped and started under load: 0 lost, 0 duplicated",
         run: rolling_restart,
     },
     Scenario {
         name: "g2-leader-stops",
-        what: "a leader that is stopped stays until another leads, also where their disks are slow (strace)",
+        description: "a stopping leader waits for a new leader, even if the other disks are slow (strace)",
         run: leader_stops,
     },
     Scenario {
         name: "g2-drain-and-remove",
-        what: "a dead node removed, every other one drained and undrained under load: 0 lost, 0 twice",
+        description: "a dead node is removed, the rest drained and undrained under load: 0 lost, 0 duplicated",
         run: drain_and_remove,
     },
     Scenario {
         name: "g2-leave-again",
-        what: "leave: refused where the quorum would go, cut off and given again, after a removal",
+        description: "leave: refused if it would lose quorum, repeated after an interruption, run after a removal",
         run: leave_again,
     },
     Scenario {
         name: "g2-said-twice",
-        what: "join, drain, undrain, members remove: cut off, given again, refused where dangerous",
-        run: said_twice,
+        description: "join, drain, undrain, members remove: interrupted, repeated, refused if unsafe",
+        run: repeated_commands,
     },
     Scenario {
         name: "g2-leave-beside-hung",
-        what: "leave while another node, the leader too, hangs: done before that one is back",
-        run: leave_beside_hung,
+        description: "leave completes while another node, leader or follower, is suspended",
+        run: leave_with_hung_node,
     },
 ];
 
-/// One datagram this often in each tunnel.
-const EVERY: Duration = Duration::from_millis(20);
-/// The same in each of a hundred: two processors carry as much through client, nodes and recorder only when optimised.
-const EVERY_OF_MANY: Duration = if cfg!(debug_assertions) { Duration::from_millis(100) } else { EVERY };
-const PATIENCE: Duration = Duration::from_secs(20);
-const FLOWING: usize = 10;
-/// A hung node is found silent in a moment, and what was asked of it is given up after 2 s.
-const LEFT_WITHIN: Duration = Duration::from_secs(10);
-/// A vote is on disk later than a drained node is quiet.
-const SLOW_DISK: Trouble = Trouble::Slow(Duration::from_millis(150));
-/// The exit code of what is refused because it is dangerous (CONTRACT).
+/// Probe interval in each tunnel.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+/// Probe interval with 100 tunnels. On two cores, only a release build sustains the full rate through client, nodes and
+/// capture.
+const PROBE_INTERVAL_MANY: Duration =
+    if cfg!(debug_assertions) { Duration::from_millis(100) } else { PROBE_INTERVAL };
+const TIMEOUT: Duration = Duration::from_secs(20);
+const ALIVE_REPLIES: usize = 10;
+/// A hung node is detected quickly, and RPCs to it time out after 2 s.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Slow enough that persisting a vote takes longer than a drained node needs to become idle.
+const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(150));
+/// Exit code of a command that is refused as unsafe (docs/commands.md).
 const DANGEROUS: Option<i32> = Some(6);
 const NOT_FOUND: Option<i32> = Some(5);
 
-fn grow_and_shrink(bed: &Bed) -> Result {
-    let tunnels = bed.choose(16, 100);
-    let (mut bridge, tunnels) = loaded(bed, 3, 7, tunnels)?;
-    counted(bed, &mut bridge, &tunnels, |cluster, pulses| {
+fn grow_and_shrink(env: &TestEnv) -> Result {
+    let tunnels = env.choose(16, 100);
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 7, tunnels)?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
         let all: Vec<Edge> = cluster.edges().collect();
         for wanted in [5, 7] {
             for &edge in &all[..wanted] {
                 if !cluster.present().contains(&edge) {
                     cluster.join(edge)?;
-                    all_flow(pulses)?;
+                    wait_all_alive(probes)?;
                 }
             }
             cluster.wait_balanced()?;
         }
-        // The leader leaves too, whenever it is its turn.
+        // Every other node to leave is the leader.
         while cluster.present().len() > 3 {
             let edge = match cluster.present().len() % 2 {
                 1 => cluster.leader()?,
-                _ => *cluster.present().last().context("nobody is there")?,
+                _ => *cluster.present().last().context("no node is present")?,
             };
             cluster.leave(edge)?;
             cluster.wait_settled()?;
-            all_flow(pulses)?;
+            wait_all_alive(probes)?;
         }
         Ok(())
     })
 }
 
-fn rolling_restart(bed: &Bed) -> Result {
-    let (mut bridge, tunnels) = loaded(bed, 3, 3, bed.choose(16, 100))?;
-    counted(bed, &mut bridge, &tunnels, |cluster, pulses| {
+fn rolling_restart(env: &TestEnv) -> Result {
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 3, env.choose(16, 100))?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
         for edge in cluster.edges() {
             stop_as_follower(cluster, edge)?;
             cluster.wait_settled()?;
-            all_flow(pulses)?;
+            wait_all_alive(probes)?;
             cluster.restart(edge)?;
             cluster.wait_ready()?;
             cluster.wait_balanced()?;
-            all_flow(pulses)?;
+            wait_all_alive(probes)?;
         }
         Ok(())
     })
 }
 
-fn leader_stops(bed: &Bed) -> Result {
-    let mut cluster = Cluster::start(bed, Shape::unhurried(), &Gateway::default().toml())?;
+fn leader_stops(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     let leader = cluster.leader()?;
     cluster.drain(leader)?;
     let others = cluster.edges().filter(|edge| *edge != leader);
-    let strains = others.map(|edge| cluster.strain_disk(edge, SLOW_DISK)).collect::<Result<Vec<_>>>()?;
-    ensure!(cluster.leader()? == leader, "rejected: {leader} has lost the lead before its stop");
+    let strains =
+        others.map(|edge| cluster.inject_disk_fault(edge, SLOW_DISK)).collect::<Result<Vec<_>>>()?;
+    ensure!(cluster.leader()? == leader, "rejected: {leader} lost leadership before it was stopped");
     stop_as_follower(&mut cluster, leader)?;
-    strains.into_iter().try_for_each(Strain::end)
+    strains.into_iter().try_for_each(DiskFaultGuard::end)
 }
 
-/// Stops a node. Where it leads, it must have seen another one do so before it ends.
+/// Stops a node. If it is the leader, it must see a new leader before it exits.
 fn stop_as_follower(cluster: &mut Cluster, edge: Edge) -> Result {
     let led = cluster.leader()? == edge;
     cluster.stop(edge)?;
     let moved = cluster.node(edge).log().contains("the lead has moved");
-    ensure!(moved || !led, "{edge} has ended before another node led");
+    ensure!(moved || !led, "{edge} exited before another node became leader");
     Ok(())
 }
 
-/// What is lost when a node dies is not counted: that is what `c1` and `c3` are about.
-fn drain_and_remove(bed: &Bed) -> Result {
-    let (mut bridge, tunnels) = loaded(bed, 4, 4, bed.choose(16, 100))?;
+/// Loss caused by the crash itself is not counted; `c1` and `c3` cover that.
+fn drain_and_remove(env: &TestEnv) -> Result {
+    let (mut bridge, tunnels) = cluster_with_tunnels(env, 4, 4, env.choose(16, 100))?;
     let dead = bridge.cluster.edges().last().context("four nodes")?;
     bridge.cluster.kill(dead)?;
     bridge.cluster.wait_settled()?;
-    counted(bed, &mut bridge, &tunnels, |cluster, pulses| {
-        cluster.any()?.must(&["members", "remove", &dead.to_string()])?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        cluster.any()?.cli_ok(&["members", "remove", &dead.to_string()])?;
         let voters = cluster.any()?.json(&["status"])?["quorum"]["voters"].clone();
-        ensure!(voters == 3, "{voters} voters are left of 4, of which one was removed");
-        // The leader among them.
+        ensure!(voters == 3, "{voters} voters remain after removing one of 4");
+        // This includes the leader.
         for edge in cluster.present() {
             cluster.drain(edge)?;
-            all_flow(pulses)?;
+            wait_all_alive(probes)?;
             cluster.undrain(edge)?;
             cluster.wait_balanced()?;
-            all_flow(pulses)?;
+            wait_all_alive(probes)?;
         }
         Ok(())
     })
 }
 
-/// A cluster of the first `members` of `nodes` machines, with so many tunnels.
-pub(super) fn loaded(bed: &Bed, members: usize, nodes: usize, tunnels: usize) -> Result<(Bridge, Tunnels)> {
-    let shape = Shape { nodes, members: Some(members), ..Shape::unhurried() };
-    let bridge = Bridge::loaded(bed, shape, &Gateway::default(), &Settings::default())?;
+/// Starts a cluster on the first `members` of `nodes` machines and connects `tunnels` tunnels.
+pub(super) fn cluster_with_tunnels(
+    env: &TestEnv,
+    members: usize,
+    nodes: usize,
+    tunnels: usize,
+) -> Result<(ClusterFixture, Tunnels)> {
+    let shape = ClusterSpec { nodes, members: Some(members), ..ClusterSpec::relaxed() };
+    let bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
     let tunnels = Tunnels::connect(&bridge.client, tunnels)?;
     Ok((bridge, tunnels))
 }
 
-/// Does it while a counted stream flows in every tunnel.
-pub(super) fn counted(
-    bed: &Bed,
-    bridge: &mut Bridge,
+/// Runs `steps` while a counted probe stream flows in every tunnel.
+pub(super) fn run_under_load(
+    env: &TestEnv,
+    bridge: &mut ClusterFixture,
     tunnels: &Tunnels,
-    steps: impl FnOnce(&mut Cluster, &[Pulse]) -> Result,
+    steps: impl FnOnce(&mut Cluster, &[EchoProbe]) -> Result,
 ) -> Result {
-    let proof = Proof::begin(bridge, Extent::Heads)?;
-    let pulses: Vec<Pulse> = tunnels
+    let proof = InvariantCheck::start(bridge, SnapLen::Headers)?;
+    let probes: Vec<EchoProbe> = tunnels
         .addresses()
         .iter()
-        .map(|&from| Pulse::start(&bridge.cluster.client, from, bed.choose(EVERY, EVERY_OF_MANY)))
+        .map(|&from| {
+            EchoProbe::start(&bridge.cluster.client, from, env.choose(PROBE_INTERVAL, PROBE_INTERVAL_MANY))
+        })
         .collect::<Result<_>>()?;
-    all_flow(&pulses)?;
-    let (begun, before) = (Instant::now(), bridge.cluster.overflowed()?);
-    steps(&mut bridge.cluster, &pulses)?;
-    let silence = pulses.iter().map(|pulse| pulse.longest_silence(begun)).max().unwrap_or_default();
-    let counted = Counted::all(&pulses);
+    wait_all_alive(&probes)?;
+    let (started, before) = (Instant::now(), bridge.cluster.overflowed()?);
+    steps(&mut bridge.cluster, &probes)?;
+    let outage = probes.iter().map(|probe| probe.longest_silence(started)).max().unwrap_or_default();
+    let counted = ProbeCounts::all(&probes);
     let overflowed = bridge.cluster.overflowed()?.saturating_sub(before);
-    let Counted { sent, lost, doubled } = counted;
-    bed.note(format_args!(
-        "{} tunnels: {lost} of {sent} datagrams lost ({overflowed} by a full queue of a kernel), {doubled} answered twice; \
-         {} ms without an answer at most",
-        pulses.len(),
-        silence.as_millis()
+    let ProbeCounts { sent, lost, duplicated } = counted;
+    env.note(format_args!(
+        "{} tunnels: {lost} of {sent} datagrams lost ({overflowed} to kernel queue overflow), {duplicated} \
+         duplicated; longest outage {} ms",
+        probes.len(),
+        outage.as_millis()
     ));
-    drop(pulses);
-    proof.end(bed, bridge, Allowed::default())?;
-    bridge.cluster.nothing_lost(counted, overflowed)
+    drop(probes);
+    proof.finish(env, bridge, Allowed::default())?;
+    bridge.cluster.check_lossless(counted, overflowed)
 }
 
-pub(super) fn all_flow(pulses: &[Pulse]) -> Result {
+pub(super) fn wait_all_alive(probes: &[EchoProbe]) -> Result {
     let since = Instant::now();
-    for (number, pulse) in pulses.iter().enumerate() {
-        pulse.wait_for(since, FLOWING, PATIENCE).context(format!("tunnel {number}"))?;
+    for (number, probe) in probes.iter().enumerate() {
+        probe.wait_for(since, ALIVE_REPLIES, TIMEOUT).context(format!("tunnel {number}"))?;
     }
     Ok(())
 }
 
-fn leave_again(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::default())?;
-    let proof = Proof::begin(&bridge, Extent::Heads)?;
+fn leave_again(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
     let cluster = &mut bridge.cluster;
     let [first, second, third] = cluster.edges().collect::<Vec<_>>()[..] else {
         return Err("three nodes".into());
@@ -211,103 +221,111 @@ fn leave_again(bed: &Bed) -> Result {
         cluster.digest(edge)?;
         let status = cluster.node(edge).json(&["status"])?;
         let nodes = status["nodes"].as_array().context("no list of nodes")?;
-        let own =
-            nodes.iter().find(|node| node["name"] == *edge.to_string()).context("not in its own list")?;
+        let own = nodes
+            .iter()
+            .find(|node| node["name"] == *edge.to_string())
+            .context("the node does not list itself")?;
         own["id"].as_u64().context("id")
     };
 
-    // One of two that are left cannot go.
+    // With only two nodes up, neither may leave.
     cluster.kill(third)?;
     cluster.wait_settled()?;
-    let told = cluster.node(second).tell(&["leave"])?;
-    ensure!(told.code == DANGEROUS, "leave ended with {:?}: {}{}", told.code, told.stdout, told.stderr);
-    ensure!(told.stderr.contains("members remove edge-3"), "it does not say the way out: {}", told.stderr);
+    let output = cluster.node(second).cli(&["leave"])?;
+    ensure!(
+        output.code == DANGEROUS,
+        "leave exited with {:?}: {}{}",
+        output.code,
+        output.stdout,
+        output.stderr
+    );
+    ensure!(output.stderr.contains("members remove edge-3"), "the error lacks the hint: {}", output.stderr);
     cluster.restart(third)?;
     cluster.wait_ready()?;
 
-    // Killed in the middle, at moments of it; given again, it goes on. At the last it is out, and told so.
+    // Kill the node at several points during `leave`. Each repeat resumes, and the last one completes and reports it.
     let id = id_of(cluster, third)?;
     for ms in [20, 60, 120, 250] {
-        let mut command = cluster.node(third).begin(&["leave"])?;
+        let mut command = cluster.node(third).spawn_cli(&["leave"])?;
         std::thread::sleep(Duration::from_millis(ms));
         cluster.kill(third)?;
         command.kill()?;
         cluster.wait_settled()?;
         cluster.restart(third)?;
-        told_in_status(cluster, third, "edge-3")?;
+        wait_status_contains(cluster, third, "edge-3")?;
     }
     cluster.leave(third)?;
     let routes = cluster.machine(third).ip("route show")?;
     ensure!(!routes.contains("10.99."), "a node that has left keeps routes: {routes}");
     cluster.wait_settled()?;
-    let again = cluster.node(third).must(&["leave"])?;
-    ensure!(again.contains("nothing was done"), "a second leave says {again}");
+    let again = cluster.node(third).cli_ok(&["leave"])?;
+    ensure!(again.contains("nothing was done"), "a second leave printed {again}");
     cluster.join(third)?;
     cluster.wait_balanced()?;
     let new = id_of(cluster, third)?;
-    ensure!(new > id, "{third} was node {id} and is node {new}: an id is never used again");
+    ensure!(new > id, "{third} was node {id} and is node {new}: IDs must not be reused");
 
-    // Removed while it was away: the members tell it so, and it clears its directory.
+    // A node removed while it was down learns that from the members, and clears its directory.
     cluster.kill(third)?;
-    eventually(PATIENCE, || cluster.node(first).must(&["members", "remove", &third.to_string()]).map(drop))?;
+    eventually(TIMEOUT, || cluster.node(first).cli_ok(&["members", "remove", &third.to_string()]).map(drop))?;
     cluster.restart(third)?;
-    // Its daemon says so, and what is to be done.
-    told_in_status(cluster, third, "pontoon leave")?;
+    // Its status reports the removal and the command to run.
+    wait_status_contains(cluster, third, "pontoon leave")?;
     cluster.leave(third)?;
     cluster.join(third)?;
     cluster.wait_balanced()?;
     bridge.ping()?;
-    proof.end(bed, &bridge, Allowed::default()).map(drop)
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
 }
 
-fn said_twice(bed: &Bed) -> Result {
-    let shape = Shape { nodes: 4, members: Some(3), ..Shape::unhurried() };
-    let mut cluster = Cluster::start(bed, shape, &Gateway::default().toml())?;
-    let [first, second, third, newcomer] = cluster.edges().collect::<Vec<_>>()[..] else {
+fn repeated_commands(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { nodes: 4, members: Some(3), ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
+    let [first, second, third, new_node] = cluster.edges().collect::<Vec<_>>()[..] else {
         return Err("four nodes".into());
     };
     let voters = |cluster: &Cluster, wanted: u64| {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let voters = &cluster.node(second).json(&["status"])?["quorum"]["voters"];
             ensure!(*voters == wanted, "{voters} voters, not {wanted}");
             Ok(())
         })
     };
-    let cut_off_and_twice = |cluster: &Cluster, at: Edge, words: &[&str]| -> Result {
+    let interrupt_and_repeat = |cluster: &Cluster, at: Edge, args: &[&str]| -> Result {
         for ms in [10, 30, 90] {
-            let mut command = cluster.node(at).begin(words)?;
+            let mut command = cluster.node(at).spawn_cli(args)?;
             std::thread::sleep(Duration::from_millis(ms));
             command.kill()?;
         }
-        (0..2).try_for_each(|_| cluster.node(at).must(words).map(drop))
+        (0..2).try_for_each(|_| cluster.node(at).cli_ok(args).map(drop))
     };
-    let ends_with = |cluster: &Cluster, words: &[&str], code: Option<i32>, way_out: &str| -> Result {
-        let told = cluster.node(second).tell(words)?;
+    let ends_with = |cluster: &Cluster, args: &[&str], code: Option<i32>, hint: &str| -> Result {
+        let output = cluster.node(second).cli(args)?;
         ensure!(
-            told.code == code && told.stderr.contains(way_out),
-            "{words:?}: {:?} {}",
-            told.code,
-            told.stderr
+            output.code == code && output.stderr.contains(hint),
+            "{args:?}: {:?} {}",
+            output.code,
+            output.stderr
         );
         Ok(())
     };
 
-    let token = cluster.node(third).must(&["token", "create"])?;
-    cut_off_and_twice(&cluster, newcomer, &["join", &second.advertised(), "--token", token.trim()])?;
-    cluster.join(newcomer)?;
+    let token = cluster.node(third).cli_ok(&["token", "create"])?;
+    interrupt_and_repeat(&cluster, new_node, &["join", &second.advertised(), "--token", token.trim()])?;
+    cluster.join(new_node)?;
     voters(&cluster, 4)?;
 
-    cut_off_and_twice(&cluster, newcomer, &["drain", "edge-1"])?;
+    interrupt_and_repeat(&cluster, new_node, &["drain", "edge-1"])?;
     ensure!(cluster.placement()?.iter().all(|place| place.owner != Some(first)), "{first} is not drained");
-    cut_off_and_twice(&cluster, third, &["undrain", "edge-1"])?;
+    interrupt_and_repeat(&cluster, third, &["undrain", "edge-1"])?;
     cluster.wait_balanced()?;
 
     let remove = ["members", "remove", "edge-4"];
     ends_with(&cluster, &remove, DANGEROUS, "pontoon leave")?;
-    cluster.kill(newcomer)?;
+    cluster.kill(new_node)?;
     cluster.wait_settled()?;
-    cluster.node(second).must(&remove)?;
-    // As for a name that is mistyped: nothing is kept of who is gone.
+    cluster.node(second).cli_ok(&remove)?;
+    // Same result as for a mistyped name: no record of a removed node is kept.
     ends_with(&cluster, &remove, NOT_FOUND, "there is no node edge-4")?;
     voters(&cluster, 3)?;
 
@@ -318,12 +336,12 @@ fn said_twice(bed: &Bed) -> Result {
     voters(&cluster, 3)
 }
 
-/// At several moments of it: before the drain, in the middle of it, near its end.
-fn leave_beside_hung(bed: &Bed) -> Result {
-    let shape = Shape { nodes: 5, ..Shape::unhurried() };
-    let mut cluster = Cluster::start(bed, shape, &Gateway::default().toml())?;
-    let moments = bed.choose(&[30][..], &[0, 30, 80]);
-    for (ms, hung_leads) in moments.iter().flat_map(|&ms| [(ms, true), (ms, false)]) {
+/// Suspends another node at several points of `leave`: before, during and near the end of the drain.
+fn leave_with_hung_node(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { nodes: 5, ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
+    let delays = env.choose(&[30][..], &[0, 30, 80]);
+    for (ms, hung_leads) in delays.iter().flat_map(|&ms| [(ms, true), (ms, false)]) {
         cluster.wait_balanced()?;
         let leader = cluster.leader()?;
         let [leaving, follower, ..] = cluster.edges().filter(|edge| *edge != leader).collect::<Vec<_>>()[..]
@@ -331,32 +349,32 @@ fn leave_beside_hung(bed: &Bed) -> Result {
             return Err("five nodes".into());
         };
         let hung = if hung_leads { leader } else { follower };
-        let begun = Instant::now();
-        let mut command = cluster.node(leaving).begin(&["leave"])?;
+        let started = Instant::now();
+        let mut command = cluster.node(leaving).spawn_cli(&["leave"])?;
         std::thread::sleep(Duration::from_millis(ms));
         cluster.pause(hung)?;
-        let status = command.wait_end(LEFT_WITHIN).context(format!("{hung} hangs after {ms} ms"))?;
-        bed.note(format_args!(
-            "{hung} hangs {ms} ms after {leaving} began to leave, which took {} ms",
-            begun.elapsed().as_millis()
+        let status = command.wait_exit(LEAVE_TIMEOUT).context(format!("{hung} hangs after {ms} ms"))?;
+        env.note(format_args!(
+            "{hung} suspended {ms} ms after {leaving} started to leave, which took {} ms",
+            started.elapsed().as_millis()
         ));
-        ensure!(status.success(), "leave ended with {status}: {}", command.log());
+        ensure!(status.success(), "leave exited with {status}: {}", command.log());
         cluster.resume(hung)?;
-        // It says that nothing is left to be done.
+        // A second `leave` reports that there is nothing to do.
         cluster.leave(leaving)?;
         cluster.join(leaving)?;
     }
     Ok(())
 }
 
-fn told_in_status(cluster: &Cluster, edge: Edge, what: &str) -> Result {
-    eventually(PATIENCE, || {
-        let told = cluster.node(edge).tell(&["status"])?;
+fn wait_status_contains(cluster: &Cluster, edge: Edge, what: &str) -> Result {
+    eventually(TIMEOUT, || {
+        let output = cluster.node(edge).cli(&["status"])?;
         ensure!(
-            told.stdout.contains(what),
-            "its status does not tell {what:?}: {}{}",
-            told.stdout,
-            told.stderr
+            output.stdout.contains(what),
+            "the status lacks {what:?}: {}{}",
+            output.stdout,
+            output.stderr
         );
         Ok(())
     })

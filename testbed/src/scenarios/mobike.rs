@@ -1,54 +1,53 @@
-//! The real client changes its address while it works: its tunnel goes on, and so it does when the owner dies right after
-//! (RFC 4555).
+//! MOBIKE (RFC 4555): strongSwan changes its address under traffic. The tunnel must survive, even if the owner is
+//! killed immediately afterwards.
 //!
-//! strongSwan does this by itself: the kernel tells it that an address is gone, it tries the ways that are left, and says
-//! UPDATE_SA_ADDRESSES on the one that works. The IKE SA stays. The child would, too, but strongSwan's ESP in userspace cannot
-//! give one another address: it rekeys it, each time, as soon as our answer is there. So we are asked for that while our own
-//! question is on its way.
+//! strongSwan reacts automatically: when the kernel reports that an address is gone, it probes the remaining paths and
+//! sends UPDATE_SA_ADDRESSES on one that works. The IKE SA stays. strongSwan's userspace ESP cannot change a Child SA's
+//! address, so it rekeys the Child SA as soon as the response arrives. The gateway therefore receives a rekey request
+//! while its own request is outstanding.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::{ALICE, Connected, Gateway, MIB, server};
 use crate::net::charon::{Charon, Connection, IkeSa, Settings};
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::Shape;
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::ClusterSpec;
 use crate::net::world::http::Job;
 use crate::net::world::netns::Netns;
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, CLIENT, eventually, http};
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{CLIENT, TestEnv, eventually, http};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s9-mobike",
-        what: "the client changes its address during a download, which goes on",
+        description: "the client changes its address during a download, which continues",
         run: roam,
     },
     Scenario {
         name: "s9-mobike-kill",
-        what: "the same, and the owner dies within 50 ms, in a cluster",
+        description: "the client changes its address, and the owner is killed within 50 ms",
         run: kill,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(20);
-/// A datagram to the server and back this often.
-const EVERY: Duration = Duration::from_millis(5);
-/// So many of them show that the tunnel is in use.
-const FLOWING: usize = 50;
+const TIMEOUT: Duration = Duration::from_secs(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of probe replies that show that the tunnel carries traffic.
+const ALIVE_REPLIES: usize = 50;
 
-/// Between the client's first word from its new address and the owner's death: before, while and after that is committed.
-const DIES_AFTER_MS: [u64; 4] = [0, 5, 20, 50];
+/// Delay from the client's first message on its new address to the kill: before, during and after the commit.
+const KILL_DELAYS_MS: [u64; 4] = [0, 5, 20, 50];
 
 fn mobile() -> Connection {
     Connection { mobike: true, ..Connection::client(ALICE) }
 }
 
-/// The client's address after so many changes.
+/// Returns the client's address after `changes` changes.
 fn address(changes: u8) -> Ipv4Addr {
     match changes {
         0 => CLIENT,
@@ -56,8 +55,8 @@ fn address(changes: u8) -> Ipv4Addr {
     }
 }
 
-/// The old address is gone before the new one is there, as with a phone that loses its network; or the other way around, as
-/// with a laptop whose cable is put in.
+/// Alternates between break-before-make (a phone that loses its network) and make-before-break (a laptop that is
+/// plugged in).
 fn change_address(client: &Netns, changes: u8) -> Result {
     let old = format!("address del {}/24 dev eth0", address(changes));
     let new = format!("{}/24", address(changes + 1));
@@ -71,82 +70,89 @@ fn change_address(client: &Netns, changes: u8) -> Result {
     }
 }
 
-/// The same IKE SA with one child: the client has not begun anew.
-fn goes_on(client: &Charon, before: &IkeSa) -> Result {
-    let now = client.only(ALICE)?;
-    ensure!((&before.spi_i, &before.spi_r) == (&now.spi_i, &now.spi_r), "it had {before:?} and has {now:?}");
+/// Checks that the client still has the same IKE SA, with one Child SA.
+fn expect_same_ike_sa(client: &Charon, before: &IkeSa) -> Result {
+    let now = client.only_sa(ALICE)?;
+    ensure!(
+        (&before.spi_i, &before.spi_r) == (&now.spi_i, &now.spi_r),
+        "the client had {before:?} and now has {now:?}"
+    );
     now.child().map(drop)
 }
 
-fn roam(bed: &Bed) -> Result {
-    let connected = Connected::with(bed, &Gateway::default(), &Settings::default(), |_| mobile())?;
-    let before = connected.client.only(ALICE)?;
+fn roam(env: &TestEnv) -> Result {
+    let connected = Connected::with(env, &Gateway::default(), &Settings::default(), |_| mobile())?;
+    let before = connected.client.only_sa(ALICE)?;
     let inner = before.virtual_addresses.iter().find_map(|address| address.parse().ok());
     let client = &connected.world.client;
-    let pulse = Pulse::start(client, inner.context("no inner address")?, EVERY)?;
+    let probe = EchoProbe::start(client, inner.context("no inner address")?, PROBE_INTERVAL)?;
     let job = Job { server: server(false), from: None, bytes: 256 * MIB, seed: 9, in_flight: None };
     let download = http::download_in_background(client, job)?;
     for changes in 0..2 {
-        pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-        let begun = Instant::now();
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        let started = Instant::now();
         change_address(client, changes)?;
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let sas = connected.node.sas()?;
-            let told = sas.first().and_then(|sa| sa["peer_address"].as_str()).unwrap_or_default();
+            let reported = sas.first().and_then(|sa| sa["peer_address"].as_str()).unwrap_or_default();
             let wanted = format!("{}:", address(changes + 1));
-            ensure!(told.starts_with(&wanted), "the gateway has the client at {told}, not {wanted}");
+            ensure!(reported.starts_with(&wanted), "the gateway has the client at {reported}, not {wanted}");
             Ok(())
         })?;
-        pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-        let silence = pulse.longest_silence(begun).as_millis();
-        bed.note(format_args!("{silence} ms without an answer at change {}", changes + 1));
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+        let outage = probe.longest_silence(started).as_millis();
+        env.note(format_args!("outage of {outage} ms at change {}", changes + 1));
     }
-    ensure!(!download.is_finished(), "the download was over before the client had moved twice");
+    ensure!(!download.is_finished(), "the download ended before the client had moved twice");
     http::finish(download)?;
-    goes_on(&connected.client, &before)
+    expect_same_ike_sa(&connected.client, &before)
 }
 
-fn kill(bed: &Bed) -> Result {
-    let mut bridge = Bridge::loaded(bed, Shape::default(), &Gateway::default(), &Settings::default())?;
+fn kill(env: &TestEnv) -> Result {
+    let mut bridge =
+        ClusterFixture::loaded(env, ClusterSpec::default(), &Gateway::default(), &Settings::default())?;
     bridge.client.load(&mobile())?;
     bridge.client.initiate(ALICE)?;
     bridge.ping()?;
-    let before = bridge.client.only(ALICE)?;
-    let proof = Proof::begin(&bridge, Extent::Whole)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    for (changes, dies_after_ms) in (0..).zip(DIES_AFTER_MS) {
+    let before = bridge.client.only_sa(ALICE)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    for (changes, dies_after_ms) in (0..).zip(KILL_DELAYS_MS) {
         let (owner, mark) = (bridge.owner()?, bridge.client.log_length());
         let new = address(changes + 1);
-        // IKE behind its marker, from there.
-        let said = format!("iifname out-client ip saddr {new} udp dport 4500 @th,64,32 0 counter");
-        bridge.cluster.fabric.rule(&said)?;
+        // Count IKE messages (non-ESP marker) from the new address.
+        let rule = format!("iifname out-client ip saddr {new} udp dport 4500 @th,64,32 0 counter");
+        bridge.cluster.fabric.add_rule(&rule)?;
         change_address(&bridge.cluster.client, changes)?;
-        eventually(PATIENCE, || {
-            ensure!(bridge.cluster.fabric.met()? > 0, "the client says nothing from {new}");
+        eventually(TIMEOUT, || {
+            ensure!(bridge.cluster.fabric.matched_frames()? > 0, "no IKE message from {new}");
             Ok(())
         })?;
         std::thread::sleep(Duration::from_millis(dies_after_ms));
         let killed = Instant::now();
         bridge.cluster.kill(owner)?;
-        pulse.wait_for(Instant::now(), FLOWING, PATIENCE).context(format!("from {new}"))?;
-        let silence = pulse.longest_silence(killed).as_millis();
-        bed.note(format_args!(
-            "dead {dies_after_ms} ms after the first word from {new}: {silence} ms silence"
+        probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT).context(format!("from {new}"))?;
+        let outage = probe.longest_silence(killed).as_millis();
+        env.note(format_args!(
+            "killed {dies_after_ms} ms after the first message from {new}: outage of {outage} ms"
         ));
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let sa = bridge.cluster.sa(&before)?;
-            let told = sa["peer_address"].as_str().unwrap_or_default();
-            ensure!(told.starts_with(&format!("{new}:")), "the gateway has the client at {told}, not {new}");
+            let reported = sa["peer_address"].as_str().unwrap_or_default();
+            ensure!(
+                reported.starts_with(&format!("{new}:")),
+                "the gateway has the client at {reported}, not {new}"
+            );
             Ok(())
         })?;
-        // While a request of its own is unanswered strongSwan repeats it from the address that it had, and moves no more.
-        bridge.client.wait_for_log(mark, "CHILD_SA closed", PATIENCE)?;
+        // While it has a request outstanding, strongSwan retransmits from its previous address and does not move again.
+        bridge.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
         bridge.cluster.heal()?;
         bridge.cluster.restart(owner)?;
         bridge.cluster.wait_ready()?;
         bridge.cluster.wait_balanced()?;
     }
-    drop(pulse);
-    goes_on(&bridge.client, &before)?;
-    proof.end(bed, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+    drop(probe);
+    expect_same_ike_sa(&bridge.client, &before)?;
+    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }

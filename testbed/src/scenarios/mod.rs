@@ -1,7 +1,7 @@
-//! Named scripts over a world, and what runs them.
+//! The scenario list and its runner.
 //!
-//! A scenario reads as a script: set up, do, expect. Each makes its own world, so any can be run alone:
-//! `cargo netns s3` runs all whose name begins with `s3`.
+//! A scenario is a script: set up, act, check. Each builds its own network, so any can run alone: `cargo netns s3` runs
+//! all whose name starts with `s3`.
 
 mod alerts;
 mod baseline;
@@ -57,33 +57,33 @@ mod wire_checks;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::net::world::Bed;
-use crate::net::world::host_stall::{Standstill, Watch};
+use crate::net::world::TestEnv;
+use crate::net::world::host_stall::{HostStall, StallMonitor};
 use crate::support::exec::{settle_disk, tail};
 use crate::support::outcome::{Context, Result, Stop};
 
-/// Scenarios whose names begin so need another strongSwan than this machine's.
+/// Scenarios with this name prefix need a newer strongSwan than the host's.
 pub const NEWER: &str = "s11-mlkem";
 
-/// A script with its name.
+/// A named test scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
     pub name: &'static str,
-    pub what: &'static str,
-    pub(crate) run: fn(&Bed) -> Result,
+    pub description: &'static str,
+    pub(crate) run: fn(&TestEnv) -> Result,
 }
 
-/// How one went.
+/// The result of running a scenario.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ScenarioResult {
     pub name: &'static str,
     pub result: Result,
     pub took: Duration,
-    /// Why a first run did not count.
+    /// The reason why the first run was discarded, if it was.
     pub repeated: Option<String>,
 }
 
-/// All scenarios in the order in which they run.
+/// Returns all scenarios in execution order.
 pub fn all() -> Vec<Scenario> {
     [
         baseline::LIST,
@@ -140,18 +140,18 @@ pub fn all() -> Vec<Scenario> {
     .concat()
 }
 
-/// Runs them, telling each result as it comes. `full`: at their full size, which takes hours; else as large as a check of
-/// every change can afford.
-pub fn run(chosen: &[Scenario], full: bool) -> Result<Vec<Ended>> {
-    chosen.iter().map(|scenario| run_one(scenario.name, scenario.what, full, scenario.run)).collect()
+/// Runs the scenarios and prints each result. With `full`, they run at full size, which takes hours; otherwise at a
+/// size suitable for checking every change.
+pub fn run(chosen: &[Scenario], full: bool) -> Result<Vec<ScenarioResult>> {
+    chosen.iter().map(|scenario| run_one(scenario.name, scenario.description, full, scenario.run)).collect()
 }
 
-/// Those of exactly these names.
+/// Returns the scenarios with exactly these names.
 pub fn named(wanted: &[String]) -> Vec<Scenario> {
     all().into_iter().filter(|scenario| wanted.iter().any(|name| name == scenario.name)).collect()
 }
 
-/// Those whose name begins with one of `wanted`; all when there is none.
+/// Returns the scenarios whose name starts with one of `wanted`, or all if `wanted` is empty.
 pub fn chosen(wanted: &[String]) -> Result<Vec<Scenario>> {
     let chosen: Vec<Scenario> = all()
         .into_iter()
@@ -161,7 +161,7 @@ pub fn chosen(wanted: &[String]) -> Result<Vec<Scenario>> {
         .collect();
     if chosen.is_empty() {
         return Err(format!(
-            "no scenario begins with {}; `cargo netns --list` names them",
+            "no scenario name starts with {}; see `cargo netns --list`",
             wanted.join(" or ")
         )
         .into());
@@ -169,19 +169,29 @@ pub fn chosen(wanted: &[String]) -> Result<Vec<Scenario>> {
     Ok(chosen)
 }
 
-/// Runs one, and once more where it failed while the machine itself stood still: it proved nothing then. A broken invariant
-/// stays broken.
-pub fn run_one(name: &'static str, what: &str, full: bool, run: impl Fn(&Bed) -> Result) -> Result<Ended> {
-    println!("  {name:<28} {what}");
-    let (first, standstill) = attempt(full, &run)?;
+/// Runs one scenario. A failure during a host stall is inconclusive, so it is retried once. A violated invariant is not
+/// retried.
+pub fn run_one(
+    name: &'static str,
+    description: &str,
+    full: bool,
+    run: impl Fn(&TestEnv) -> Result,
+) -> Result<ScenarioResult> {
+    println!("  {name:<28} {description}");
+    let (first, stall) = attempt(full, &run)?;
     match first.result {
-        Err(Stop::Failed(why)) if standstill.explains_lateness() => {
-            println!("      it says nothing, since {standstill}: once more");
+        Err(Stop::Failed(why)) if stall.explains_lateness() => {
+            println!("      inconclusive, since {stall}: retrying");
             let (second, _) = attempt(full, &run)?;
             let took = first.took + second.took;
-            Ok(Ended { name, took, repeated: Some(format!("{standstill}: {why}")), result: second.result })
+            Ok(ScenarioResult {
+                name,
+                took,
+                repeated: Some(format!("{stall}: {why}")),
+                result: second.result,
+            })
         }
-        result => Ok(Ended { name, took: first.took, repeated: None, result }),
+        result => Ok(ScenarioResult { name, took: first.took, repeated: None, result }),
     }
 }
 
@@ -190,30 +200,30 @@ struct Attempt {
     took: Duration,
 }
 
-/// In a folder of its own, which is kept when it fails.
-fn attempt(full: bool, run: impl Fn(&Bed) -> Result) -> Result<(Attempt, Standstill)> {
+/// Runs a scenario once in a temporary directory, which is kept on failure.
+fn attempt(full: bool, run: impl Fn(&TestEnv) -> Result) -> Result<(Attempt, HostStall)> {
     let mut dir = tempfile::Builder::new().prefix("pontoon-bed-").tempdir().context("temporary folder")?;
     settle_disk();
-    let (start, watch) = (Instant::now(), Watch::begin(dir.path())?);
-    let bed = Bed::new(dir.path()).full(full);
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(&bed)))
+    let (start, monitor) = (Instant::now(), StallMonitor::start(dir.path())?);
+    let env = TestEnv::new(dir.path()).full(full);
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(&env)))
         .unwrap_or_else(|_| Err("the scenario panicked".into()));
-    let (took, standstill) = (start.elapsed(), watch.end());
+    let (took, stall) = (start.elapsed(), monitor.finish());
     match &result {
-        Ok(()) => println!("      ok in {:.1} s; {standstill}", took.as_secs_f64()),
+        Ok(()) => println!("      ok in {:.1} s; {stall}", took.as_secs_f64()),
         Err(Stop::Skipped(why)) => println!("      SKIPPED: {why}"),
         Err(Stop::Failed(why) | Stop::Broken(why)) => {
             println!("      FAILED after {:.1} s: {why}", took.as_secs_f64());
-            println!("      {standstill}");
+            println!("      {stall}");
             dir.disable_cleanup(true);
             println!("      its files are kept in {}", dir.path().display());
             show_logs(dir.path());
         }
     }
-    Ok((Attempt { result, took }, standstill))
+    Ok((Attempt { result, took }, stall))
 }
 
-/// The end of every log in a folder: on a machine that is gone tomorrow it is all there is to look at.
+/// Prints the end of every log in a directory. On an ephemeral CI machine, nothing else survives.
 fn show_logs(dir: &Path) {
     let Ok(entries) = std::fs::read_dir(dir) else { return };
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {

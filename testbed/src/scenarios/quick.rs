@@ -1,7 +1,7 @@
 //! Connect, failover, drain, join, leave and partition for the quick test tier.
 //!
-//! The verdicts rest on the invariants and on eventual convergence, so they hold on a slow host. The scenarios `c1`, `c7`, `g2`
-//! and `n1` of the full tier judge how long an outage lasts and whether a planned move loses packets.
+//! These scenarios check only invariants and eventual convergence, so they pass on a slow host. The scenarios `c1`,
+//! `c7`, `g2` and `n1` of the full tier check how long an outage lasts and whether a planned move loses packets.
 
 use std::time::{Duration, Instant};
 
@@ -9,181 +9,187 @@ use super::Scenario;
 use crate::checkers::i7_once;
 use crate::ensure;
 use crate::fixtures::cluster;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
-use crate::fixtures::single_node::{ALICE, Gateway, MIB, both_ways, server};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
+use crate::fixtures::single_node::{ALICE, Gateway, MIB, server, transfer_both_ways};
 use crate::net::charon::Settings;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, echo, eventually};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{TestEnv, echo, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "q1-connect", what: "three nodes: connect, transfer, rekey, disconnect", run: connect },
+    Scenario {
+        name: "q1-connect",
+        description: "three nodes: connect, transfer, rekey, disconnect",
+        run: connect,
+    },
     Scenario {
         name: "q2-failover",
-        what: "the owner, then the leader is killed: the same SAs continue",
+        description: "the owner, then the leader is killed: the same SAs continue",
         run: failover,
     },
     Scenario {
         name: "q3-drain",
-        what: "the owner is drained, then stopped: the same SAs continue",
+        description: "the owner is drained, then stopped: the same SAs continue",
         run: drain,
     },
     Scenario {
         name: "q4-join-leave",
-        what: "a node joins and the owner leaves: the same SAs continue",
+        description: "a node joins and the owner leaves: the same SAs continue",
         run: join_leave,
     },
     Scenario {
         name: "q5-partition",
-        what: "five nodes: owner and leader in a minority, then a one-way cut; the majority serves",
+        description: "five nodes: owner and leader in a minority, then a one-way cut; the majority serves",
         run: partition,
     },
 ];
 
-const EVERY: Duration = Duration::from_millis(20);
-const FLOWING: usize = 10;
-const PATIENCE: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+const ALIVE_REPLIES: usize = 10;
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// A slow host can suspend an owner between its lease check and its write. One batch of packets then leaves late.
 const LATE_MAX: u64 = 64;
 
-fn connect(bed: &Bed) -> Result {
-    let bridge = connected(bed, 3, 3)?;
+fn connect(env: &TestEnv) -> Result {
+    let bridge = connected(env, 3, 3)?;
     for ipv6 in [false, true] {
-        both_ways(&bridge.cluster.client, server(ipv6), MIB)?;
+        transfer_both_ways(&bridge.cluster.client, server(ipv6), MIB)?;
     }
-    let proof = Proof::begin(&bridge, Extent::Heads)?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
     cluster::rekey(&bridge.client, ALICE)?;
     bridge.client.rekey_ike(ALICE)?;
-    eventually(PATIENCE, || bridge.ping())?;
-    proof.end(bed, &bridge, Allowed { late_max: LATE_MAX, new_sas: true })?;
+    eventually(TIMEOUT, || bridge.ping())?;
+    proof.finish(env, &bridge, Allowed { late_max: LATE_MAX, new_sas: true })?;
     bridge.client.terminate(ALICE)?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let left = bridge.cluster.any()?.sas()?.len();
         ensure!(left == 0, "the gateway still has {left} IKE SAs");
         Ok(())
     })
 }
 
-fn failover(bed: &Bed) -> Result {
-    under_traffic(bed, connected(bed, 3, 3)?, |bridge, pulse| {
+fn failover(env: &TestEnv) -> Result {
+    under_traffic(env, connected(env, 3, 3)?, |bridge, probe| {
         for kill_leader in [false, true] {
             let victim = if kill_leader { bridge.cluster.leader()? } else { owner(bridge)? };
             bridge.cluster.kill(victim)?;
-            served(&bridge.cluster, pulse)?;
+            wait_serving(&bridge.cluster, probe)?;
             bridge.cluster.restart(victim)?;
-            converged(&mut bridge.cluster, pulse)?;
+            wait_converged(&mut bridge.cluster, probe)?;
         }
         Ok(())
     })
 }
 
-fn drain(bed: &Bed) -> Result {
-    under_traffic(bed, connected(bed, 3, 3)?, |bridge, pulse| {
+fn drain(env: &TestEnv) -> Result {
+    under_traffic(env, connected(env, 3, 3)?, |bridge, probe| {
         let drained = owner(bridge)?;
         bridge.cluster.drain(drained)?;
-        served(&bridge.cluster, pulse)?;
-        ensure!(owner(bridge)? != drained, "{drained} is drained and owns the tunnel");
+        wait_serving(&bridge.cluster, probe)?;
+        ensure!(owner(bridge)? != drained, "{drained} is drained but still owns the tunnel");
         bridge.cluster.undrain(drained)?;
-        converged(&mut bridge.cluster, pulse)?;
+        wait_converged(&mut bridge.cluster, probe)?;
 
         let stopped = owner(bridge)?;
         bridge.cluster.stop(stopped)?;
-        served(&bridge.cluster, pulse)?;
+        wait_serving(&bridge.cluster, probe)?;
         bridge.cluster.restart(stopped)?;
-        converged(&mut bridge.cluster, pulse)
+        wait_converged(&mut bridge.cluster, probe)
     })
 }
 
-fn join_leave(bed: &Bed) -> Result {
-    under_traffic(bed, connected(bed, 4, 3)?, |bridge, pulse| {
+fn join_leave(env: &TestEnv) -> Result {
+    under_traffic(env, connected(env, 4, 3)?, |bridge, probe| {
         let voters = |cluster: &Cluster, wanted: u64| {
-            eventually(PATIENCE, || {
+            eventually(TIMEOUT, || {
                 let voters = &cluster.any()?.json(&["status"])?["quorum"]["voters"];
                 ensure!(*voters == wanted, "{voters} voters, not {wanted}");
                 Ok(())
             })
         };
         bridge.cluster.join(bridge.cluster.edges().last().context("four nodes")?)?;
-        converged(&mut bridge.cluster, pulse)?;
+        wait_converged(&mut bridge.cluster, probe)?;
         voters(&bridge.cluster, 4)?;
         bridge.cluster.leave(owner(bridge)?)?;
-        converged(&mut bridge.cluster, pulse)?;
+        wait_converged(&mut bridge.cluster, probe)?;
         voters(&bridge.cluster, 3)
     })
 }
 
-fn partition(bed: &Bed) -> Result {
-    under_traffic(bed, connected(bed, 5, 5)?, |bridge, pulse| {
+fn partition(env: &TestEnv) -> Result {
+    under_traffic(env, connected(env, 5, 5)?, |bridge, probe| {
         let first = owner(bridge)?;
         let mut candidates = [bridge.cluster.leader()?].into_iter().chain(bridge.cluster.edges());
         let minority = [first, candidates.find(|edge| *edge != first).context("five nodes")?];
         bridge.cluster.partition(&minority)?;
-        served(&bridge.cluster, pulse)?;
-        minority.into_iter().try_for_each(|edge| unhealthy(&bridge.cluster, edge))?;
+        wait_serving(&bridge.cluster, probe)?;
+        minority.into_iter().try_for_each(|edge| wait_unhealthy(&bridge.cluster, edge))?;
         bridge.cluster.heal()?;
-        converged(&mut bridge.cluster, pulse)?;
+        wait_converged(&mut bridge.cluster, probe)?;
 
         let mute = owner(bridge)?;
-        let ways: Vec<_> = bridge.cluster.edges().filter(|edge| *edge != mute).map(|to| (mute, to)).collect();
-        bridge.cluster.sever(&ways, &[mute])?;
-        served(&bridge.cluster, pulse)?;
-        unhealthy(&bridge.cluster, mute)?;
+        let directions: Vec<_> =
+            bridge.cluster.edges().filter(|edge| *edge != mute).map(|to| (mute, to)).collect();
+        bridge.cluster.sever(&directions, &[mute])?;
+        wait_serving(&bridge.cluster, probe)?;
+        wait_unhealthy(&bridge.cluster, mute)?;
         bridge.cluster.heal()?;
-        converged(&mut bridge.cluster, pulse)
+        wait_converged(&mut bridge.cluster, probe)
     })
 }
 
-/// A cluster of the first `members` of `nodes` machines, with a connected client. `wan` tolerates the longest pauses.
-fn connected(bed: &Bed, nodes: usize, members: usize) -> Result<Bridge> {
-    let shape = Shape { nodes, members: Some(members), profile: "wan", ..Shape::default() };
-    let bridge = Bridge::loaded(bed, shape, &Gateway::default(), &Settings::default())?;
-    bridge.client.initiate_within(ALICE, PATIENCE)?;
-    eventually(PATIENCE, || bridge.ping())?;
+/// Starts a cluster on the first `members` of `nodes` machines and connects a client. `wan` tolerates the longest
+/// pauses.
+fn connected(env: &TestEnv, nodes: usize, members: usize) -> Result<ClusterFixture> {
+    let shape = ClusterSpec { nodes, members: Some(members), profile: "wan", ..ClusterSpec::default() };
+    let bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
+    bridge.client.initiate_within(ALICE, TIMEOUT)?;
+    eventually(TIMEOUT, || bridge.ping())?;
     Ok(bridge)
 }
 
 /// Runs `script` while datagrams flow through the tunnel, then checks the invariants over everything that was recorded.
 fn under_traffic(
-    bed: &Bed,
-    mut bridge: Bridge,
-    script: impl FnOnce(&mut Bridge, &Pulse) -> Result,
+    env: &TestEnv,
+    mut bridge: ClusterFixture,
+    script: impl FnOnce(&mut ClusterFixture, &EchoProbe) -> Result,
 ) -> Result {
-    let proof = Proof::begin(&bridge, Extent::Heads)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    let begun = Instant::now();
-    converged(&mut bridge.cluster, &pulse)?;
-    script(&mut bridge, &pulse)?;
-    bed.note(format_args!("longest outage {} ms", pulse.longest_silence(begun).as_millis()));
-    drop(pulse);
-    let seen = proof.end(bed, &bridge, Allowed { late_max: LATE_MAX, new_sas: false })?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    let started = Instant::now();
+    wait_converged(&mut bridge.cluster, &probe)?;
+    script(&mut bridge, &probe)?;
+    env.note(format_args!("longest outage {} ms", probe.longest_silence(started).as_millis()));
+    drop(probe);
+    let seen = proof.finish(env, &bridge, Allowed { late_max: LATE_MAX, new_sas: false })?;
     let mut once = i7_once::Checker::default();
-    seen.for_each_inside(&bridge, |frame| once.see(frame, echo::PORT))?;
+    seen.for_each_inside(&bridge, |frame| once.observe(frame, echo::PORT))?;
     once.finish(0).must_hold("I7")
 }
 
-/// The tunnel's owner; it has none for a moment while its segment moves.
-fn owner(bridge: &Bridge) -> Result<Edge> {
-    eventually(PATIENCE, || bridge.owner())
+/// Returns the tunnel's owner, waiting while its segment moves.
+fn owner(bridge: &ClusterFixture) -> Result<Edge> {
+    eventually(TIMEOUT, || bridge.owner())
 }
 
 /// Waits until the nodes that are present serve every segment and the tunnel carries traffic.
-fn served(cluster: &Cluster, pulse: &Pulse) -> Result {
+fn wait_serving(cluster: &Cluster, probe: &EchoProbe) -> Result {
     cluster.wait_served()?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)
 }
 
 /// Waits until every node that is present is ready and owns segments, and the tunnel carries traffic.
-fn converged(cluster: &mut Cluster, pulse: &Pulse) -> Result {
+fn wait_converged(cluster: &mut Cluster, probe: &EchoProbe) -> Result {
     cluster.wait_ready()?;
     cluster.wait_balanced()?;
-    served(cluster, pulse)
+    wait_serving(cluster, probe)
 }
 
-fn unhealthy(cluster: &Cluster, edge: Edge) -> Result {
-    eventually(PATIENCE, || {
-        let code = cluster.node(edge).tell(&["status", "--check"])?.code;
+fn wait_unhealthy(cluster: &Cluster, edge: Edge) -> Result {
+    eventually(TIMEOUT, || {
+        let code = cluster.node(edge).cli(&["status", "--check"])?.code;
         ensure!(code != Some(0), "`status --check` succeeds on {edge}, which has no majority");
         Ok(())
     })

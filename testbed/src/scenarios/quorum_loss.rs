@@ -1,56 +1,56 @@
-//! As many nodes lost as a cluster can bear, and more than that.
+//! Loss of as many nodes as the cluster tolerates, and loss of quorum.
 
 use std::time::{Duration, Instant};
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::ALICE;
-use crate::net::world::capture::Extent;
-use crate::net::world::cluster::Shape;
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, eventually};
+use crate::net::world::capture::SnapLen;
+use crate::net::world::cluster::ClusterSpec;
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::Result;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "c6-two-of-five",
-        what: "five nodes, two killed at once: nothing lost",
+        description: "two of five nodes killed at once: no SA is lost",
         run: two_of_five,
     },
     Scenario {
         name: "c6-majority-lost",
-        what: "two of three killed: silence, told so; they return: the same SAs go on",
+        description: "two of three killed: service stops and status reports it; the SAs resume with quorum",
         run: majority_lost,
     },
-    Scenario { name: "c6-partition", what: "the owner cut off from the others falls silent", run: partition },
+    Scenario { name: "c6-partition", description: "a partitioned owner stops serving", run: partition },
 ];
 
-const EVERY: Duration = Duration::from_millis(5);
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How long a node without a majority may take to fall silent: far beyond every lease.
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for a node without quorum to stop serving; far longer than any lease.
 const SILENT_WITHIN: Duration = Duration::from_secs(2);
-const FLOWING: usize = 50;
+const ALIVE_REPLIES: usize = 50;
 
-fn two_of_five(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape { nodes: 5, ..Shape::default() })?;
-    let mut proof = Proof::begin(&bridge, Extent::Heads)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
+fn two_of_five(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec { nodes: 5, ..ClusterSpec::default() })?;
+    let mut proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let (owner, leader) = (bridge.owner()?, bridge.cluster.leader()?);
-    // The owner and the leader; where they are one node, any other besides.
+    // Kill the owner and the leader, or any second node if the owner is the leader.
     let other = if leader == owner {
         bridge.cluster.edges().find(|edge| *edge != owner).unwrap_or(leader)
     } else {
         leader
     };
-    let struck = Instant::now();
+    let injected_at = Instant::now();
     bridge.cluster.kill(owner)?;
     bridge.cluster.kill(other)?;
-    pulse.wait_for(struck + Duration::from_millis(20), FLOWING, PATIENCE)?;
-    bed.note(format_args!(
-        "owner and another of five killed at once: {} ms without an answer",
-        pulse.longest_silence(struck).as_millis()
+    probe.wait_for(injected_at + Duration::from_millis(20), ALIVE_REPLIES, TIMEOUT)?;
+    env.note(format_args!(
+        "owner and one more of five nodes killed at once: outage of {} ms",
+        probe.longest_silence(injected_at).as_millis()
     ));
     bridge.cluster.wait_settled()?;
     proof.sample(&bridge.cluster);
@@ -59,17 +59,17 @@ fn two_of_five(bed: &Bed) -> Result {
     }
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_balanced()?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    drop(pulse);
-    proof.end(bed, &bridge, Allowed::default()).map(drop)
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    drop(probe);
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
 }
 
-fn majority_lost(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::default())?;
-    let proof = Proof::begin(&bridge, Extent::Whole)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    // The owner lives on alone.
+fn majority_lost(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Whole)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    // Only the owner stays up.
     let owner = bridge.owner()?;
     let others: Vec<_> = bridge.cluster.edges().filter(|edge| *edge != owner).collect();
     for &edge in &others {
@@ -77,20 +77,20 @@ fn majority_lost(bed: &Bed) -> Result {
     }
     std::thread::sleep(SILENT_WITHIN);
     ensure!(
-        pulse.wait_for(Instant::now(), 1, Duration::from_secs(1)).is_err(),
-        "a node without a majority serves on"
+        probe.wait_for(Instant::now(), 1, Duration::from_secs(1)).is_err(),
+        "a node without quorum keeps serving"
     );
     let alone = bridge.cluster.node(owner);
-    let told = alone.tell(&["status", "--check"])?;
-    ensure!(told.code != Some(0), "`status --check` is content without a majority");
-    let first = told.stdout.lines().next().unwrap_or_default().to_owned();
+    let output = alone.cli(&["status", "--check"])?;
+    ensure!(output.code != Some(0), "`status --check` succeeds without quorum");
+    let first = output.stdout.lines().next().unwrap_or_default().to_owned();
     ensure!(first.to_lowercase().contains("quorum"), "the first line of status is {first:?}");
-    let ready = alone.tell(&["wait", "--for", "ready", "--timeout", "1s"])?;
-    ensure!(ready.code == Some(7), "`wait --for ready` ends with {:?} without a majority", ready.code);
+    let ready = alone.cli(&["wait", "--for", "ready", "--timeout", "1s"])?;
+    ensure!(ready.code == Some(7), "`wait --for ready` exits with {:?} without quorum", ready.code);
     let mark = bridge.client.log_length();
-    ensure!(bridge.client.rekey_child(ALICE).is_err(), "IKE is answered without a majority");
+    ensure!(bridge.client.rekey_child(ALICE).is_err(), "an IKE request was answered without quorum");
     let log = bridge.client.log_since(mark);
-    ensure!(!log.contains("parsed CREATE_CHILD_SA response"), "a reply without a majority");
+    ensure!(!log.contains("parsed CREATE_CHILD_SA response"), "a response was sent without quorum");
 
     let back = Instant::now();
     for &edge in &others {
@@ -98,36 +98,36 @@ fn majority_lost(bed: &Bed) -> Result {
     }
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_settled()?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    bed.note(format_args!("serving {} ms after the start of the others", back.elapsed().as_millis()));
-    drop(pulse);
-    // The client's own rekey goes through now, by its retransmissions: its child is another one.
-    eventually(PATIENCE, || bridge.ping())?;
-    proof.end(bed, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    env.note(format_args!("serving {} ms after the other nodes restarted", back.elapsed().as_millis()));
+    drop(probe);
+    // A retransmission now completes the client's rekey, which replaces the Child SA.
+    eventually(TIMEOUT, || bridge.ping())?;
+    proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)
 }
 
-fn partition(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::default())?;
-    let mut proof = Proof::begin(&bridge, Extent::Heads)?;
-    let pulse = Pulse::start(&bridge.cluster.client, bridge.inner()?, EVERY)?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
+fn partition(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
+    let mut proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
+    let probe = EchoProbe::start(&bridge.cluster.client, bridge.inner()?, PROBE_INTERVAL)?;
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
     let owner = bridge.owner()?;
-    let struck = Instant::now();
+    let injected_at = Instant::now();
     bridge.cluster.partition(&[owner])?;
-    pulse.wait_for(struck + Duration::from_millis(20), FLOWING, PATIENCE)?;
+    probe.wait_for(injected_at + Duration::from_millis(20), ALIVE_REPLIES, TIMEOUT)?;
     bridge.cluster.wait_settled()?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    bed.note(format_args!(
-        "the owner cut off from the others: {} ms without an answer",
-        pulse.longest_silence(struck).as_millis()
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    env.note(format_args!(
+        "owner partitioned: outage of {} ms",
+        probe.longest_silence(injected_at).as_millis()
     ));
-    let told = bridge.cluster.node(owner).tell(&["status", "--check"])?;
-    ensure!(told.code != Some(0), "`status --check` is content on the island");
+    let output = bridge.cluster.node(owner).cli(&["status", "--check"])?;
+    ensure!(output.code != Some(0), "`status --check` succeeds on the partitioned node");
     proof.sample(&bridge.cluster);
     bridge.cluster.heal()?;
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_balanced()?;
-    pulse.wait_for(Instant::now(), FLOWING, PATIENCE)?;
-    drop(pulse);
-    proof.end(bed, &bridge, Allowed::default()).map(drop)
+    probe.wait_for(Instant::now(), ALIVE_REPLIES, TIMEOUT)?;
+    drop(probe);
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
 }

@@ -1,5 +1,5 @@
-//! Users whom a FreeRADIUS knows, with the real client: by password and by certificate, with the first server dead, and with
-//! owners that die in the middle of EAP and of a session.
+//! strongSwan clients authenticated by FreeRADIUS: by password and by certificate, with the first server down, and with
+//! the owner killed during EAP and during a session.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,89 +7,93 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, kill_after, settings};
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
-use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
 use crate::net::charon::{Charon, Connection};
-use crate::net::world::cluster::{Edge, Shape};
+use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::netns::Netns;
-use crate::net::world::radius::{FreeRadius, NAME, Told};
-use crate::net::world::{Bed, SERVER, eventually};
-use crate::support::ca::{Authority, Key};
+use crate::net::world::radius::{AccountingRecord, FreeRadius, NAME};
+use crate::net::world::{SERVER, TestEnv, eventually};
+use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s8-radius",
-        what: "users of a FreeRADIUS: a password, a certificate, a wrong password; the first server is dead",
+        description: "FreeRADIUS users: a password, a certificate, a wrong password; the first server is down",
         run: users,
     },
     Scenario {
         name: "s8-radius-kill",
-        what: "the owner is killed between two messages of such an IKE_AUTH, and in the middle of a session",
+        description: "the owner is killed between two IKE_AUTH messages, and during a session",
         run: kill,
     },
     Scenario {
         name: "s8-radius-disconnect",
-        what: "the server ends sessions, and changes when one ends, by way of nodes that do not own them",
+        description: "Disconnect and CoA requests, sent to nodes that do not own the session",
         run: disconnect,
     },
 ];
 
-/// Nobody has this address in the protected network.
+/// An unused address in the protected network.
 const DEAD: &str = "10.10.0.77";
-/// The inner address that the server has for its users.
+/// The inner address that the server assigns to its users.
 const INNER: &str = "10.99.7.7";
 
-fn gateway(bed: &Bed, root: &Authority) -> Result<Gateway> {
+fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
     let own = root.issue("gateway", &["gw"], Key::Rsa);
-    let certified = Certified::new(bed.path("certificates"), &own, root)?;
+    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?;
     let radius = vec![DEAD.to_owned(), SERVER.to_string()];
     Ok(Gateway { certified: Some(certified), radius, ..Gateway::default() })
 }
 
-fn serve(bed: &Bed, namespace: &Netns, root: &Authority) -> Result<FreeRadius> {
+fn serve(env: &TestEnv, namespace: &Netns, root: &Ca) -> Result<FreeRadius> {
     let address = format!("Framed-IP-Address = {INNER}");
     let grants = [address.as_str(), "Class = 0x616263"];
-    FreeRadius::start(namespace, &bed.path("freeradius"), root, (ALICE, PASSWORD), &grants)
+    FreeRadius::start(namespace, &env.path("freeradius"), root, (ALICE, PASSWORD), &grants)
 }
 
-fn users(bed: &Bed) -> Result {
+fn users(env: &TestEnv) -> Result {
     FreeRadius::require()?;
     Charon::require_passwords()?;
-    let root = Authority::root("test");
-    let connected = Connected::loaded(bed, &gateway(bed, &root)?, &settings(), |connection| connection)?;
-    let server = serve(bed, &connected.world.server, &root)?;
+    let root = Ca::root("test");
+    let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
+    let server = serve(env, &connected.world.server, &root)?;
     let by_password = |password: &str| Connection::client(ALICE).with_password(ALICE, password, &root);
     let own = root.issue(ALICE, &[ALICE], Key::P256);
-    let by_certificate = Connection::client(ALICE).certified(&own, &root).by_eap(NAME);
+    let by_certificate = Connection::client(ALICE).with_certificate(&own, &root).with_eap_tls(NAME);
     for (what, connection) in [("by password", by_password(PASSWORD)), ("by certificate", by_certificate)] {
         connected.client.load(&connection)?;
         connected.client.initiate(ALICE).context(what)?;
         connected.ping()?;
-        let inner = connected.client.only(ALICE)?.virtual_addresses;
+        let inner = connected.client.only_sa(ALICE)?.virtual_addresses;
         ensure!(inner.contains(&INNER.to_owned()), "{what}: the client got {inner:?}");
         connected.client.terminate(ALICE)?;
     }
     let log = connected.node.log();
     let dead = format!("{DEAD}:1812");
-    let told = log.lines().filter(|line| line.contains("does not answer") && line.contains(&dead));
-    ensure!(told.count() == 1, "of the dead server one line tells");
+    let records = log.lines().filter(|line| line.contains("does not answer") && line.contains(&dead));
+    ensure!(records.count() == 1, "expected exactly one log line about the dead server");
 
     let mark = connected.client.log_length();
     connected.client.load(&by_password("wonderland"))?;
-    ensure!(connected.client.initiate(ALICE).is_err(), "a wrong password: it got in");
+    ensure!(connected.client.initiate(ALICE).is_err(), "a wrong password: the client was admitted");
     let log = connected.client.log_since(mark);
     ensure!(
         log.contains("received AUTHENTICATION_FAILED"),
-        "a wrong password: the client was not told:\n{log}"
+        "a wrong password: the client was not notified:\n{log}"
     );
     ensure!(connected.node.sas()?.is_empty(), "a wrong password: the gateway has an SA");
 
-    for told in ended(&server, 2)? {
-        let (start, stop) = (&told[0], &told[told.len() - 1]);
-        ensure!(moments(&told) == ["Start", "Stop"], "a session is told of as {:?}", moments(&told));
+    for records in wait_sessions_ended(&server, 2)? {
+        let (start, stop) = (&records[0], &records[records.len() - 1]);
+        ensure!(
+            status_types(&records) == ["Start", "Stop"],
+            "a session has the records {:?}",
+            status_types(&records)
+        );
         for (name, value) in [("User-Name", ALICE), ("Framed-IP-Address", INNER), ("Class", "0x616263")] {
-            ensure!(start[name] == value && stop[name] == value, "{name} in {told:?}");
+            ensure!(start[name] == value && stop[name] == value, "{name} in {records:?}");
         }
         ensure!(stop["Acct-Terminate-Cause"] == "User-Request", "{stop:?}");
         ensure!(number(stop, "Acct-Input-Packets")? >= 4, "fewer packets than were sent: {stop:?}");
@@ -97,174 +101,187 @@ fn users(bed: &Bed) -> Result {
     Ok(())
 }
 
-/// Waits for the end of so many sessions; each as the server was told of it.
-fn ended(server: &FreeRadius, count: usize) -> Result<Vec<Vec<Told>>> {
+/// Waits until `count` sessions have ended, and returns the accounting records of each.
+fn wait_sessions_ended(server: &FreeRadius, count: usize) -> Result<Vec<Vec<AccountingRecord>>> {
     eventually(Duration::from_secs(10), || {
-        let all = over(server)?;
-        ensure!(all.len() == count, "{count} sessions are over, and told is {all:?}");
+        let all = ended_sessions(server)?;
+        ensure!(all.len() == count, "expected {count} ended sessions, found {all:?}");
         Ok(all)
     })
 }
 
-/// All sessions that the server was told of; an error while one goes on.
-fn over(server: &FreeRadius) -> Result<Vec<Vec<Told>>> {
-    let mut sessions: BTreeMap<String, Vec<Told>> = BTreeMap::new();
-    for told in server.told() {
-        sessions.entry(told["Acct-Session-Id"].clone()).or_default().push(told);
+/// Returns the accounting records grouped by session. Fails if a session is still open.
+fn ended_sessions(server: &FreeRadius) -> Result<Vec<Vec<AccountingRecord>>> {
+    let mut sessions: BTreeMap<String, Vec<AccountingRecord>> = BTreeMap::new();
+    for records in server.accounting_records() {
+        sessions.entry(records["Acct-Session-Id"].clone()).or_default().push(records);
     }
-    let mut all: Vec<Vec<Told>> = sessions.into_values().collect();
-    // What was told again, since its answer came late, counts once.
-    for told in &mut all {
-        told.dedup_by(|later, earlier| {
-            let again = later["Acct-Status-Type"] == earlier["Acct-Status-Type"];
-            if again {
+    let mut all: Vec<Vec<AccountingRecord>> = sessions.into_values().collect();
+    // A record that was resent because its response was late counts once.
+    for records in &mut all {
+        records.dedup_by(|later, earlier| {
+            let is_duplicate = later["Acct-Status-Type"] == earlier["Acct-Status-Type"];
+            if is_duplicate {
                 std::mem::swap(later, earlier);
             }
-            again
+            is_duplicate
         });
     }
-    ensure!(all.iter().all(|told| moments(told).contains(&"Stop")), "a session is not over: {all:?}");
+    ensure!(
+        all.iter().all(|records| status_types(records).contains(&"Stop")),
+        "a session is still open: {all:?}"
+    );
     Ok(all)
 }
 
-fn moments(told: &[Told]) -> Vec<&str> {
-    told.iter().map(|told| told["Acct-Status-Type"].as_str()).collect()
+fn status_types(records: &[AccountingRecord]) -> Vec<&str> {
+    records.iter().map(|records| records["Acct-Status-Type"].as_str()).collect()
 }
 
-fn number(told: &Told, name: &str) -> Result<u64> {
-    told.get(name).context(name)?.parse().context(name)
+fn number(records: &AccountingRecord, name: &str) -> Result<u64> {
+    records.get(name).context(name)?.parse().context(name)
 }
 
-fn kill(bed: &Bed) -> Result {
+fn kill(env: &TestEnv) -> Result {
     FreeRadius::require()?;
     Charon::require_passwords()?;
-    let root = Authority::root("test");
-    let mut bridge = Bridge::loaded(bed, Shape::default(), &gateway(bed, &root)?, &settings())?;
-    let server = serve(bed, &bridge.cluster.server, &root)?;
+    let root = Ca::root("test");
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    let server = serve(env, &bridge.cluster.server, &root)?;
     bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
-    let steps = bed.choose(&[2, 3][..], &[1, 2, 3, 4]);
+    let steps = env.choose(&[2, 3][..], &[1, 2, 3, 4]);
     for answered in steps {
         kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
     }
 
     bridge.client.initiate(ALICE)?;
     bridge.ping()?;
-    // The standby hears of the accounts every second.
+    // Accounting counters are sent to the standby every second.
     std::thread::sleep(Duration::from_millis(2_500));
     let owner = bridge.owner()?;
     bridge.cluster.kill(owner)?;
     eventually(Duration::from_secs(10), || bridge.ping())?;
     bridge.client.terminate(ALICE)?;
-    // Nothing is said here of the sessions before: they lasted for a moment beside a change of the owner, and such a one may go
-    // untold (README, Limits).
-    let told = eventually(Duration::from_secs(10), || {
-        let mut all = over(&server)?;
-        all.retain(|told| moments(told).contains(&"Interim-Update"));
-        let packets =
-            |told: &Vec<Told>| told.iter().filter_map(|it| number(it, "Acct-Input-Packets").ok()).max();
-        all.into_iter().max_by_key(packets).context("the next owner has said nothing of the session")
+    // Ignore the earlier sessions. They were short and close to a change of owner, so their records may be missing
+    // (docs/limits.md).
+    let records = eventually(Duration::from_secs(10), || {
+        let mut all = ended_sessions(&server)?;
+        all.retain(|records| status_types(records).contains(&"Interim-Update"));
+        let packets = |records: &Vec<AccountingRecord>| {
+            records.iter().filter_map(|it| number(it, "Acct-Input-Packets").ok()).max()
+        };
+        all.into_iter().max_by_key(packets).context("the new owner sent no record for the session")
     })?;
-    ensure!(moments(&told) == ["Start", "Interim-Update", "Stop"], "{:?}", moments(&told));
+    ensure!(status_types(&records) == ["Start", "Interim-Update", "Stop"], "{:?}", status_types(&records));
     for name in ["Acct-Session-Id", "NAS-IP-Address", "NAS-Identifier", "Class"] {
-        ensure!(told.iter().all(|it| it[name] == told[0][name]), "{name} changes: {told:?}");
+        ensure!(records.iter().all(|it| it[name] == records[0][name]), "{name} changes: {records:?}");
     }
     let packets: Vec<u64> =
-        told[1..].iter().map(|it| number(it, "Acct-Input-Packets")).collect::<Result<_>>()?;
-    ensure!(packets[0] >= 4 && packets[1] >= 8, "the next owner has forgotten what was counted: {packets:?}");
+        records[1..].iter().map(|it| number(it, "Acct-Input-Packets")).collect::<Result<_>>()?;
+    ensure!(packets[0] >= 4 && packets[1] >= 8, "the new owner lost the accounting counters: {packets:?}");
     Ok(())
 }
 
-fn disconnect(bed: &Bed) -> Result {
+fn disconnect(env: &TestEnv) -> Result {
     FreeRadius::require()?;
-    FreeRadius::require_demands()?;
+    FreeRadius::require_radclient()?;
     Charon::require_passwords()?;
-    let root = Authority::root("test");
-    let mut bridge = Bridge::loaded(bed, Shape::default(), &gateway(bed, &root)?, &settings())?;
-    let server = serve(bed, &bridge.cluster.server, &root)?;
+    let root = Ca::root("test");
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    let server = serve(env, &bridge.cluster.server, &root)?;
     bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
-    let ask = |bridge: &Bridge, to: Edge, what: &str, attributes: &[String]| {
-        server.demand(&bridge.cluster.server, to.inside().into(), what, attributes)
+    let request = |bridge: &ClusterFixture, to: Edge, what: &str, attributes: &[String]| {
+        server.send_request(&bridge.cluster.server, to.inside().into(), what, attributes)
     };
     let user = format!("User-Name = {ALICE}");
 
-    // By name, at a node that does not have the tunnel.
+    // Disconnect by user name, through a node that does not own the tunnel.
     let id = connect(&bridge, &server)?;
-    let other = another(&bridge)?;
-    let said = ask(&bridge, other, "disconnect", std::slice::from_ref(&user))?;
-    ensure!(said.contains("Disconnect-NAK") && said.contains("Missing-Attribute"), "without a time: {said}");
-    let elsewhere = format!("Acct-Session-Id = {}", "0".repeat(id.len()));
-    let said = ask(&bridge, other, "disconnect", &[elsewhere])?;
+    let other = non_owner(&bridge)?;
+    let response = request(&bridge, other, "disconnect", std::slice::from_ref(&user))?;
     ensure!(
-        said.contains("Disconnect-NAK") && said.contains("Session-Context-Not-Found"),
-        "nobody's: {said}"
+        response.contains("Disconnect-NAK") && response.contains("Missing-Attribute"),
+        "without Event-Timestamp: {response}"
+    );
+    let elsewhere = format!("Acct-Session-Id = {}", "0".repeat(id.len()));
+    let response = request(&bridge, other, "disconnect", &[elsewhere])?;
+    ensure!(
+        response.contains("Disconnect-NAK") && response.contains("Session-Context-Not-Found"),
+        "unknown session: {response}"
     );
     bridge.ping()?;
-    let said = ask(&bridge, other, "disconnect", &[user, now()])?;
-    ensure!(said.contains("Disconnect-ACK"), "{said}");
-    let stop = gone(&bridge, &server, &id)?;
+    let response = request(&bridge, other, "disconnect", &[user, event_timestamp()])?;
+    ensure!(response.contains("Disconnect-ACK"), "{response}");
+    let stop = wait_session_ended(&bridge, &server, &id)?;
     ensure!(stop["Acct-Terminate-Cause"] == "Admin-Reset", "{stop:?}");
 
-    // Another end than none.
+    // Set a timeout on a session that had none, then shorten it.
     let id = connect(&bridge, &server)?;
     let session = format!("Acct-Session-Id = {id}");
-    let other = another(&bridge)?;
-    let change = |seconds: u32| [session.clone(), format!("Session-Timeout = {seconds}"), now()];
+    let other = non_owner(&bridge)?;
+    let change = |seconds: u32| [session.clone(), format!("Session-Timeout = {seconds}"), event_timestamp()];
     for seconds in [600, 3] {
-        let said = ask(&bridge, other, "coa", &change(seconds))?;
-        ensure!(said.contains("CoA-ACK"), "{said}");
+        let response = request(&bridge, other, "coa", &change(seconds))?;
+        ensure!(response.contains("CoA-ACK"), "{response}");
         bridge.ping()?;
     }
-    let stop = gone(&bridge, &server, &id)?;
+    let stop = wait_session_ended(&bridge, &server, &id)?;
     ensure!(stop["Acct-Terminate-Cause"] == "Session-Timeout", "{stop:?}");
 
-    // Once its owner is dead, at whoever is left; a stranger gets no answer.
+    // After the owner is killed, a surviving node handles the request. An unauthorized sender gets no response.
     let id = connect(&bridge, &server)?;
     let owner = bridge.owner()?;
     bridge.cluster.kill(owner)?;
     eventually(Duration::from_secs(10), || bridge.ping())?;
-    let other = another(&bridge)?;
+    let other = non_owner(&bridge)?;
     let session = format!("Acct-Session-Id = {id}");
-    let stranger = bridge.cluster.machine(bridge.owner()?);
-    let said =
-        server.demand(stranger, other.inside().into(), "disconnect", std::slice::from_ref(&session))?;
-    ensure!(!said.contains("Received"), "a stranger: {said}");
+    let unauthorized = bridge.cluster.machine(bridge.owner()?);
+    let response = server.send_request(
+        unauthorized,
+        other.inside().into(),
+        "disconnect",
+        std::slice::from_ref(&session),
+    )?;
+    ensure!(!response.contains("Received"), "an unauthorized sender got a response: {response}");
     let metrics = bridge.cluster.node(other).metrics()?;
-    ensure!(metrics.contains("radius_stranger"), "strangers are not counted");
+    ensure!(metrics.contains("radius_stranger"), "unauthorized requests are not counted");
     bridge.ping()?;
-    let said = ask(&bridge, other, "disconnect", &[session])?;
-    ensure!(said.contains("Disconnect-ACK"), "{said}");
-    gone(&bridge, &server, &id).map(drop)
+    let response = request(&bridge, other, "disconnect", &[session])?;
+    ensure!(response.contains("Disconnect-ACK"), "{response}");
+    wait_session_ended(&bridge, &server, &id).map(drop)
 }
 
-/// A node that is there and has nothing to do with alice's tunnel.
-fn another(bridge: &Bridge) -> Result<Edge> {
+/// Returns a running node that does not own alice's tunnel.
+fn non_owner(bridge: &ClusterFixture) -> Result<Edge> {
     let owner = bridge.owner()?;
     bridge.cluster.present().into_iter().find(|edge| *edge != owner).context("no other node")
 }
 
-/// Connects; the id of the session, once the server knows it.
-fn connect(bridge: &Bridge, server: &FreeRadius) -> Result<String> {
-    let known = server.told().len();
+/// Connects, and returns the session ID once the server has the Start record.
+fn connect(bridge: &ClusterFixture, server: &FreeRadius) -> Result<String> {
+    let known = server.accounting_records().len();
     bridge.client.initiate(ALICE)?;
     bridge.ping()?;
     eventually(Duration::from_secs(10), || {
-        let told = server.told();
-        let start = told[known..].iter().find(|told| told["Acct-Status-Type"] == "Start");
-        Ok(start.context("no session has begun")?["Acct-Session-Id"].clone())
+        let records = server.accounting_records();
+        let start = records[known..].iter().find(|records| records["Acct-Status-Type"] == "Start");
+        Ok(start.context("no session has started")?["Acct-Session-Id"].clone())
     })
 }
 
-/// Waits until a session is over for everybody; what the server was told last.
-fn gone(bridge: &Bridge, server: &FreeRadius, id: &str) -> Result<Told> {
+/// Waits until the session has ended on the client, the gateway and the server. Returns its Stop record.
+fn wait_session_ended(bridge: &ClusterFixture, server: &FreeRadius, id: &str) -> Result<AccountingRecord> {
     eventually(Duration::from_secs(15), || {
         ensure!(bridge.client.sas()?.is_empty(), "the client has an SA");
         ensure!(bridge.cluster.any()?.sas()?.is_empty(), "the gateway has an SA");
-        let ended = |told: &Told| told["Acct-Session-Id"] == id && told["Acct-Status-Type"] == "Stop";
-        server.told().into_iter().find(ended).context("the server was not told of the end")
+        let ended = |records: &AccountingRecord| {
+            records["Acct-Session-Id"] == id && records["Acct-Status-Type"] == "Stop"
+        };
+        server.accounting_records().into_iter().find(ended).context("the server has no Stop record")
     })
 }
 
-pub(super) fn now() -> String {
+pub(super) fn event_timestamp() -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("Event-Timestamp = {}", since.as_secs())
 }

@@ -9,33 +9,33 @@ use raft::{Cluster, Opened, Options};
 
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, settings};
-use super::radius::now;
+use super::radius::event_timestamp;
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
-use crate::fixtures::single_node::{ALICE, Certified, Connected, Gateway};
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
 use crate::net::charon::{Charon, Connection};
-use crate::net::world::cluster::{Edge, Shape};
+use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::monitor::Monitor;
 use crate::net::world::pontoon::{Build, Pontoon, released_program};
 use crate::net::world::radius::FreeRadius;
-use crate::net::world::{Bed, SERVER, eventually};
-use crate::support::ca::{Authority, Key};
+use crate::net::world::{SERVER, TestEnv, eventually};
+use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "o1-radius-upgrade",
-        what: "a revision of the previous release only warns; the next apply rejects and says so",
+        description: "a revision of the previous release only warns; the next apply rejects and reports it",
         run: upgrade,
     },
     Scenario {
         name: "o1-radius-restrictions",
-        what: "a restriction in an Access-Accept or CoA-Request is refused by name, unless it is ignored",
+        description: "a restriction in an Access-Accept or CoA-Request is refused by name, unless it is ignored",
         run: restrictions,
     },
     Scenario {
         name: "o1-radius-beside-release",
-        what: "a node of the last release reads a new revision; ignore_attributes waits for its upgrade",
+        description: "a node of the last release reads a new revision; ignore_attributes waits for its upgrade",
         run: beside_release,
     },
 ];
@@ -45,24 +45,24 @@ const NODE_INSIDE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 2);
 const FILTER: &str = "Filter-Id = \"guests\"";
 const RULE: &str = "NAS-Filter-Rule = \"deny in ip from any to any\"";
 
-fn gateway(bed: &Bed, root: &Authority) -> Result<Gateway> {
+fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
     FreeRadius::require()?;
     Charon::require_passwords()?;
     let certified =
-        Certified::new(bed.path("certificates"), &root.issue("gateway", &["gw"], Key::P256), root)?;
+        CertificateAuth::new(env.path("certificates"), &root.issue("gateway", &["gw"], Key::P256), root)?;
     Ok(Gateway { certified: Some(certified), radius: vec![SERVER.to_string()], ..Gateway::default() })
 }
 
-fn restrictions(bed: &Bed) -> Result {
-    FreeRadius::require_demands()?;
-    let root = Authority::root("test");
-    let gateway = gateway(bed, &root)?;
+fn restrictions(env: &TestEnv) -> Result {
+    FreeRadius::require_radclient()?;
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
     let connected =
-        Connected::loaded(bed, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
+        Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
     let Connected { client, node, world } = &connected;
     let monitor = Monitor { node, machine: &world.gateway };
     let serve = |name: &str, grants: &[&str]| {
-        FreeRadius::start(&world.server, &bed.path(name), &root, (ALICE, PASSWORD), grants)
+        FreeRadius::start(&world.server, &env.path(name), &root, (ALICE, PASSWORD), grants)
     };
 
     for grant in [FILTER, RULE, "Service-Type = Login-User", "Cisco-AVPair = \"ip:inacl#1=deny ip any any\""]
@@ -83,8 +83,9 @@ fn restrictions(bed: &Bed) -> Result {
 
     let change = |restriction: &str| {
         let user = format!("User-Name = {ALICE}");
-        let attributes = [user, "Session-Timeout = 600".to_owned(), restriction.to_owned(), now()];
-        server.demand(&world.server, NODE_INSIDE.into(), "coa", &attributes)
+        let attributes =
+            [user, "Session-Timeout = 600".to_owned(), restriction.to_owned(), event_timestamp()];
+        server.send_request(&world.server, NODE_INSIDE.into(), "coa", &attributes)
     };
     let response = change(RULE)?;
     ensure!(response.contains("CoA-NAK") && response.contains("Unsupported-Attribute"), "{response}");
@@ -95,11 +96,11 @@ fn restrictions(bed: &Bed) -> Result {
     Ok(())
 }
 
-fn upgrade(bed: &Bed) -> Result {
-    let root = Authority::root("test");
-    let gateway = gateway(bed, &root)?;
+fn upgrade(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
     let mut connected =
-        Connected::loaded(bed, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
+        Connected::loaded(env, &gateway, &settings(), |it| it.with_password(ALICE, PASSWORD, &root))?;
     connected.node.stop()?;
     store_as_previous_release(&connected.node)?;
     connected.node.restart()?;
@@ -107,7 +108,7 @@ fn upgrade(bed: &Bed) -> Result {
     let Connected { client, node, world } = &connected;
     let monitor = Monitor { node, machine: &world.gateway };
     let _server =
-        FreeRadius::start(&world.server, &bed.path("freeradius"), &root, (ALICE, PASSWORD), &[FILTER])?;
+        FreeRadius::start(&world.server, &env.path("freeradius"), &root, (ALICE, PASSWORD), &[FILTER])?;
     let expect_warning = || {
         client.initiate(ALICE)?;
         connected.ping()?;
@@ -118,7 +119,7 @@ fn upgrade(bed: &Bed) -> Result {
     expect_warning()?;
 
     let file = world.path("node").join("gateway.toml");
-    let apply = || node.must(&["config", "apply", &file.to_string_lossy()]);
+    let apply = || node.cli_ok(&["config", "apply", &file.to_string_lossy()]);
     let output = apply()?;
     ensure!(output.contains("a user is rejected"), "apply does not announce the rejection:\n{output}");
     monitor.wait_cleared("radius-unenforced")?;
@@ -126,7 +127,7 @@ fn upgrade(bed: &Bed) -> Result {
     let output = apply()?;
     ensure!(!output.contains("note:"), "a second apply repeats the notice:\n{output}");
 
-    let output = node.must(&["config", "rollback", "2"])?;
+    let output = node.cli_ok(&["config", "rollback", "2"])?;
     ensure!(
         output.contains("admitted with a warning"),
         "the rollback does not say what it restores:\n{output}"
@@ -134,14 +135,14 @@ fn upgrade(bed: &Bed) -> Result {
     expect_warning()
 }
 
-fn beside_release(bed: &Bed) -> Result {
+fn beside_release(env: &TestEnv) -> Result {
     released_program()?;
-    let root = Authority::root("test");
-    let gateway = gateway(bed, &root)?;
-    let mut bridge = Bridge::loaded(bed, Shape::unhurried(), &gateway, &settings())?;
+    let root = Ca::root("test");
+    let gateway = gateway(env, &root)?;
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings())?;
     let _server = FreeRadius::start(
         &bridge.cluster.server,
-        &bed.path("freeradius"),
+        &env.path("freeradius"),
         &root,
         (ALICE, PASSWORD),
         &[FILTER],
@@ -149,7 +150,7 @@ fn beside_release(bed: &Bed) -> Result {
     bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
     let edges: Vec<Edge> = bridge.cluster.edges().collect();
     let (current, released) = (edges[0], edges[2]);
-    let install = |bridge: &mut Bridge, build: Build| {
+    let install = |bridge: &mut ClusterFixture, build: Build| {
         bridge.cluster.stop(released)?;
         bridge.cluster.install(released, build);
         bridge.cluster.restart(released)?;
@@ -210,12 +211,12 @@ fn store_as_previous_release(node: &Pontoon) -> Result {
     Ok(())
 }
 
-/// The client fails to authenticate, and an event names `attribute`.
+/// Checks that the client fails to authenticate and that an event names `attribute`.
 fn expect_rejection(connected: &Connected, attribute: &str) -> Result {
     ensure!(connected.client.initiate(ALICE).is_err(), "the user was admitted despite {attribute}");
     ensure!(connected.node.sas()?.is_empty(), "the gateway has an SA despite {attribute}");
     eventually(Duration::from_secs(10), || {
-        let events = connected.node.must(&["events"])?;
+        let events = connected.node.cli_ok(&["events"])?;
         ensure!(events.contains(&format!("sent {attribute},")), "no event names {attribute}:\n{events}");
         Ok(())
     })

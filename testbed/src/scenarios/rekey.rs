@@ -1,72 +1,84 @@
-//! Rekeys of both kinds from both sides, under traffic, and two hundred in a row.
+//! IKE SA and Child SA rekeys by both sides under traffic, and 200 rekeys in a row.
 //!
-//! A rekey may lose what was in flight on the old SA when its delete arrived, no more; afterwards one pair is left.
+//! A rekey may lose only the packets in flight on the old SA when its delete arrives. Afterwards one SA pair remains.
 
 use std::time::Duration;
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::single_node::{ALICE, Connected, MIB, both_ways, server};
-use crate::net::world::{Bed, echo, eventually};
+use crate::fixtures::single_node::{ALICE, Connected, MIB, server, transfer_both_ways};
+use crate::net::world::{TestEnv, echo, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s2-rekey-child",
-        what: "child rekeys by the client and by us, under traffic",
+        description: "Child SA rekeys by the client and the gateway, under traffic",
         run: child,
     },
-    Scenario { name: "s2-rekey-ike", what: "IKE rekeys by the client and by us, under traffic", run: ike },
+    Scenario {
+        name: "s2-rekey-ike",
+        description: "IKE SA rekeys by the client and the gateway, under traffic",
+        run: ike,
+    },
     Scenario {
         name: "s2-two-hundred",
-        what: "200 rekeys leave no residue in SAs, memory or log",
+        description: "200 rekeys leave no residue in SAs, memory or log",
         run: two_hundred,
     },
 ];
 
-/// A datagram this often, and so many of them may be in flight around one rekey.
+/// Probe interval. `IN_FLIGHT` datagrams may be lost per rekey.
 const INTERVAL: Duration = Duration::from_millis(10);
 const IN_FLIGHT: u32 = 2;
 
-fn child(bed: &Bed) -> Result {
-    under_traffic(bed, rekey_child_by_client, rekey_child_by_us)
+fn child(env: &TestEnv) -> Result {
+    under_traffic(env, rekey_child_by_client, rekey_child_by_gateway)
 }
 
-fn ike(bed: &Bed) -> Result {
-    under_traffic(bed, |connected| connected.client.rekey_ike(ALICE), rekey_ike_by_us)
+fn ike(env: &TestEnv) -> Result {
+    under_traffic(env, |connected| connected.client.rekey_ike(ALICE), rekey_ike_by_gateway)
 }
 
-fn under_traffic(bed: &Bed, by_client: fn(&Connected) -> Result, by_us: fn(&Connected) -> Result) -> Result {
-    let connected = Connected::new(bed)?;
+fn under_traffic(
+    env: &TestEnv,
+    by_client: fn(&Connected) -> Result,
+    by_gateway: fn(&Connected) -> Result,
+) -> Result {
+    let connected = Connected::new(env)?;
     connected.ping()?;
-    for (who, rekey) in [("the client", by_client), ("us", by_us)] {
+    for (initiator, rekey) in [("the client", by_client), ("the gateway", by_gateway)] {
         let stream = echo::Stream::start(&connected.world.client, server(false), INTERVAL)?;
         std::thread::sleep(Duration::from_millis(300));
         for _ in 0..3 {
-            rekey(&connected).context(format!("rekey by {who}"))?;
+            rekey(&connected).context(format!("rekey by {initiator}"))?;
             std::thread::sleep(Duration::from_millis(200));
         }
         let echoed = stream.stop()?;
-        bed.note(format_args!("three rekeys by {who}: {} of {} packets lost", echoed.lost(), echoed.sent));
+        env.note(format_args!(
+            "three rekeys by {initiator}: {} of {} packets lost",
+            echoed.lost(),
+            echoed.sent
+        ));
         ensure!(echoed.lost() <= 3 * IN_FLIGHT, "{} of {} packets lost", echoed.lost(), echoed.sent);
-        both_ways(&connected.world.client, server(false), MIB)?;
-        one_pair_left(&connected)?;
+        transfer_both_ways(&connected.world.client, server(false), MIB)?;
+        wait_single_sa_pair(&connected)?;
     }
     Ok(())
 }
 
-fn two_hundred(bed: &Bed) -> Result {
-    let connected = Connected::new(bed)?;
-    // The first few reach the steady state of allocators and caches.
+fn two_hundred(env: &TestEnv) -> Result {
+    let connected = Connected::new(env)?;
+    // Warm up allocators and caches.
     rekey_in_turn(&connected, 20)?;
     let (memory, disk) = (connected.node.resident_kib()?, disk_kib(&connected)?);
     rekey_in_turn(&connected, 200)?;
     connected.ping()?;
-    one_pair_left(&connected)?;
+    wait_single_sa_pair(&connected)?;
     let (memory_now, disk_now) = (connected.node.resident_kib()?, disk_kib(&connected)?);
-    bed.note(format_args!("memory {memory} -> {memory_now} KiB, data {disk} -> {disk_now} KiB"));
+    env.note(format_args!("memory {memory} -> {memory_now} KiB, data {disk} -> {disk_now} KiB"));
     ensure!(memory_now < memory + 16 * 1024, "memory grew from {memory} to {memory_now} KiB");
-    ensure!(disk_now < disk + 16 * 1024, "the data folder grew from {disk} to {disk_now} KiB");
+    ensure!(disk_now < disk + 16 * 1024, "the data directory grew from {disk} to {disk_now} KiB");
     Ok(())
 }
 
@@ -74,9 +86,9 @@ fn rekey_in_turn(connected: &Connected, count: u32) -> Result {
     for number in 0..count {
         let result = match number % 4 {
             0 => rekey_child_by_client(connected),
-            1 => rekey_child_by_us(connected),
+            1 => rekey_child_by_gateway(connected),
             2 => connected.client.rekey_ike(ALICE),
-            _ => rekey_ike_by_us(connected),
+            _ => rekey_ike_by_gateway(connected),
         };
         result.context(format!("rekey number {number}"))?;
     }
@@ -87,34 +99,34 @@ fn rekey_child_by_client(connected: &Connected) -> Result {
     connected.client.rekey_child(ALICE)
 }
 
-pub(super) fn rekey_child_by_us(connected: &Connected) -> Result {
-    let old = connected.client.only(ALICE)?.child()?.spi_in.clone();
+pub(super) fn rekey_child_by_gateway(connected: &Connected) -> Result {
+    let old = connected.client.only_sa(ALICE)?.child()?.spi_in.clone();
     // The client's outbound SPI is our inbound one.
-    let ours = connected.client.only(ALICE)?.child()?.spi_out.clone();
-    connected.node.must(&["rekey", &format!("{ours:0>8}")])?;
+    let ours = connected.client.only_sa(ALICE)?.child()?.spi_out.clone();
+    connected.node.cli_ok(&["rekey", &format!("{ours:0>8}")])?;
     eventually(Duration::from_secs(10), || {
-        let sa = connected.client.only(ALICE)?;
+        let sa = connected.client.only_sa(ALICE)?;
         let child = sa.child()?;
         ensure!(child.spi_in != old && child.state == "INSTALLED", "the client still has {child:?}");
         Ok(())
     })
 }
 
-fn rekey_ike_by_us(connected: &Connected) -> Result {
-    let old = connected.client.only(ALICE)?;
-    connected.node.must(&["rekey", &old.spi_r])?;
+fn rekey_ike_by_gateway(connected: &Connected) -> Result {
+    let old = connected.client.only_sa(ALICE)?;
+    connected.node.cli_ok(&["rekey", &old.spi_r])?;
     eventually(Duration::from_secs(10), || {
-        let now = connected.client.only(ALICE)?;
+        let now = connected.client.only_sa(ALICE)?;
         ensure!(now.spi_r != old.spi_r && now.spi_i != old.spi_i, "the client still has {}", now.spi_i);
         ensure!(now.state == "ESTABLISHED", "the client's SA is {}", now.state);
         Ok(())
     })
 }
 
-/// One IKE SA with one child on both sides, the same ones.
-pub fn one_pair_left(connected: &Connected) -> Result {
+/// Waits until both sides have the same single IKE SA with one Child SA.
+pub fn wait_single_sa_pair(connected: &Connected) -> Result {
     eventually(Duration::from_secs(5), || {
-        let theirs = connected.client.only(ALICE)?;
+        let theirs = connected.client.only_sa(ALICE)?;
         let ours = connected.node.sas()?;
         ensure!(ours.len() == 1, "the gateway shows {} IKE SAs", ours.len());
         let children = ours[0]["children"].as_array().context("children")?;
@@ -122,7 +134,7 @@ pub fn one_pair_left(connected: &Connected) -> Result {
         let (spi, wanted) = (children[0]["spi_out"].as_str().unwrap_or(""), &theirs.child()?.spi_in);
         ensure!(
             spi.trim_start_matches('0') == wanted.trim_start_matches('0'),
-            "ours is {spi}, theirs {wanted}"
+            "the gateway has SPI {spi}, the client {wanted}"
         );
         Ok(())
     })

@@ -1,7 +1,7 @@
 //! All nodes are restored from a backup, rebooted or restarted, while a strongSwan client keeps its tunnel.
 //!
 //! ```text
-//!   stop, back up, start ─> lost history, recorded ─> stop, restore, start ─> traffic flows ─> recording is sent again
+//!   stop, back up, start ─> lost history, recorded ─> stop, restore, start ─> traffic flows ─> replay the recording
 //! ```
 //!
 //! One round lets the recovery run and measures it. Another drops what the gateway sends to the client, which keeps the SAs
@@ -13,50 +13,58 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::Scenario;
-use super::failover_replay::send_again;
+use super::failover_replay::resend;
 use crate::checkers::{i1_no_repeats, i7_once, i8_closed, pcap};
 use crate::ensure;
-use crate::fixtures::cluster::{Bridge, Seen};
+use crate::fixtures::cluster::{CapturedTraffic, ClusterFixture};
 use crate::fixtures::inner_networks;
 use crate::fixtures::single_node::{ALICE, Gateway};
 use crate::net::charon::{Connection, Settings};
-use crate::net::world::capture::{Capture, Extent};
-use crate::net::world::cluster::{Cluster, Shape};
+use crate::net::world::capture::{Capture, SnapLen};
+use crate::net::world::cluster::{Cluster, ClusterSpec};
 use crate::net::world::fabric::{Net, Port};
-use crate::net::world::probe::Pulse;
-use crate::net::world::{Bed, echo, eventually};
+use crate::net::world::probe::EchoProbe;
+use crate::net::world::{TestEnv, echo, eventually};
 use crate::support::outcome::{Context, Result, Stop};
 
 pub(super) const LIST: &[Scenario] = &[
-    Scenario { name: "r1-restore-one-node", what: "a cluster of one is restored", run: one_node },
+    Scenario { name: "r1-restore-one-node", description: "a cluster of one is restored", run: one_node },
     Scenario {
         name: "r1-restore-all-nodes",
-        what: "three nodes are restored to before liveness checks and a child rekey",
+        description: "three nodes are restored to before liveness checks and a Child SA rekey",
         run: all_nodes,
     },
-    Scenario { name: "r1-reboot-all-nodes", what: "three nodes reboot: the SAs are rekeyed", run: reboot },
-    Scenario { name: "r1-restart-all-nodes", what: "three processes restart: the SAs stay", run: restart },
+    Scenario {
+        name: "r1-reboot-all-nodes",
+        description: "three nodes reboot: the SAs are rekeyed",
+        run: reboot,
+    },
+    Scenario {
+        name: "r1-restart-all-nodes",
+        description: "three processes restart: the SAs stay",
+        run: restart,
+    },
     Scenario {
         name: "r2-lost-ike-rekey",
-        what: "a restore loses a rekey of the IKE SA: the client's DPD reconnects",
+        description: "a restore loses a rekey of the IKE SA: the client's DPD reconnects",
         run: lost_ike_rekey,
     },
     Scenario {
         name: "r2-lost-reconnect",
-        what: "a restore loses a new IKE SA: a client without DPD reconnects at its next rekey",
+        description: "a restore loses a new IKE SA: a client without DPD reconnects at its next rekey",
         run: lost_reconnect,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The same for a client that has to time out first.
-const RECONNECT_PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a client that has to time out before it reconnects.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(300);
 const DROPS: &str = "pontoon_esp_dropped_packets_total";
 
-/// The client has DPD, so a request of its own is outstanding on the stale SA.
-fn one_node(bed: &Bed) -> Result {
+/// The client uses DPD, so one of its requests is outstanding on the stale SA.
+fn one_node(env: &TestEnv) -> Result {
     let connection = Connection { dpd_seconds: 1, ..Connection::client(ALICE) };
-    let mut run = Run::begin(bed, 1, "60s", &default_timers(), &connection)?;
+    let mut run = Run::begin(env, 1, "60s", &default_timers(), &connection)?;
     for hold in [false, true] {
         let recorded = run.roll_back(|run| {
             let before = run.message_id("theirs")?;
@@ -67,8 +75,8 @@ fn one_node(bed: &Bed) -> Result {
     run.end()
 }
 
-fn all_nodes(bed: &Bed) -> Result {
-    let mut run = Run::begin(bed, 3, "1s", &default_timers(), &Connection::client(ALICE))?;
+fn all_nodes(env: &TestEnv) -> Result {
+    let mut run = Run::begin(env, 3, "1s", &default_timers(), &Connection::client(ALICE))?;
     for hold in [false, true] {
         let recorded = run.roll_back(|run| {
             let before = run.message_id("ours")?;
@@ -80,8 +88,8 @@ fn all_nodes(bed: &Bed) -> Result {
     run.end()
 }
 
-fn reboot(bed: &Bed) -> Result {
-    let mut run = Run::begin(bed, 3, "60s", &default_timers(), &Connection::client(ALICE))?;
+fn reboot(env: &TestEnv) -> Result {
+    let mut run = Run::begin(env, 3, "60s", &default_timers(), &Connection::client(ALICE))?;
     for hold in [false, true] {
         let recorded = run.record(Run::rekey_child)?;
         run.stop()?;
@@ -91,38 +99,38 @@ fn reboot(bed: &Bed) -> Result {
     run.end()
 }
 
-fn restart(bed: &Bed) -> Result {
-    let mut run = Run::begin(bed, 3, "60s", &default_timers(), &Connection::client(ALICE))?;
+fn restart(env: &TestEnv) -> Result {
+    let mut run = Run::begin(env, 3, "60s", &default_timers(), &Connection::client(ALICE))?;
     let recorded = run.record(Run::rekey_child)?;
     let before = run.spis()?;
     run.stop()?;
     let edges: Vec<_> = run.cluster().edges().collect();
     run.bridge.cluster.restart(edges[0])?;
-    eventually(PATIENCE, || run.cluster().node(edges[0]).metrics())?;
+    eventually(TIMEOUT, || run.cluster().node(edges[0]).metrics())?;
     run.expect_unhealthy()?;
     edges[1..].iter().try_for_each(|&edge| run.bridge.cluster.restart(edge))?;
-    run.wait_for_traffic(Instant::now(), PATIENCE, "the start")?;
+    run.wait_for_traffic(Instant::now(), TIMEOUT, "the start")?;
     run.expect_healthy()?;
     run.replay(&recorded)?;
     ensure!(run.spis()? == before, "the SAs were {before:?} and are {:?}", run.spis()?);
     run.end()
 }
 
-/// The gateway has no key that the client still has, so only the client can notice. At full size it has strongSwan's default
-/// timers.
-fn lost_ike_rekey(bed: &Bed) -> Result {
+/// The gateway and the client share no key any more, so only the client can detect the loss. At full size the client
+/// uses strongSwan's default timers.
+fn lost_ike_rekey(env: &TestEnv) -> Result {
     let connection =
-        Connection { dpd_seconds: bed.choose(1, 30), reconnects: true, ..Connection::client(ALICE) };
-    let mut run = Run::begin(bed, 1, "60s", &bed.choose(short_timers(), default_timers()), &connection)?;
+        Connection { dpd_seconds: env.choose(1, 30), reconnects: true, ..Connection::client(ALICE) };
+    let mut run = Run::begin(env, 1, "60s", &env.choose(short_timers(), default_timers()), &connection)?;
     let recorded = run.roll_back(|run| run.bridge.client.rekey_ike(ALICE))?;
     run.reconnect(&recorded)?;
     run.end()
 }
 
-fn lost_reconnect(bed: &Bed) -> Result {
+fn lost_reconnect(env: &TestEnv) -> Result {
     let connection = Connection::client(ALICE);
-    let mut run = Run::begin(bed, 1, "60s", &bed.choose(short_timers(), default_timers()), &connection)?;
-    let rekeying = Connection { rekey_seconds: bed.choose(6, 60), reconnects: true, ..connection };
+    let mut run = Run::begin(env, 1, "60s", &env.choose(short_timers(), default_timers()), &connection)?;
+    let rekeying = Connection { rekey_seconds: env.choose(6, 60), reconnects: true, ..connection };
     let recorded = run.roll_back(|run| {
         run.bridge.client.terminate(ALICE)?;
         run.bridge.client.load(&rekeying)?;
@@ -132,12 +140,12 @@ fn lost_reconnect(bed: &Bed) -> Result {
     run.end()
 }
 
-/// A request is given up after 165 s.
+/// Timers with which a request times out after 165 s.
 fn default_timers() -> Settings {
     Settings { retransmit_timeout: 4.0, retransmit_tries: 5, ..Settings::default() }
 }
 
-/// A request is given up after 12 s.
+/// Timers with which a request times out after 12 s.
 fn short_timers() -> Settings {
     Settings { retransmit_timeout: 1.0, retransmit_tries: 3, ..Settings::default() }
 }
@@ -150,27 +158,28 @@ struct Recorded {
 }
 
 struct Run<'a> {
-    bed: &'a Bed,
+    bed: &'a TestEnv,
     capture: Capture,
-    bridge: Bridge,
+    bridge: ClusterFixture,
 }
 
 impl<'a> Run<'a> {
     fn begin(
-        bed: &'a Bed,
+        env: &'a TestEnv,
         nodes: usize,
         dpd: &'static str,
         settings: &Settings,
         connection: &Connection,
     ) -> Result<Run<'a>> {
         let gateway = Gateway { dpd, ..Gateway::default() };
-        let bridge = Bridge::loaded(bed, Shape { nodes, ..Shape::unhurried() }, &gateway, settings)?;
+        let bridge =
+            ClusterFixture::loaded(env, ClusterSpec { nodes, ..ClusterSpec::relaxed() }, &gateway, settings)?;
         bridge.cluster.turn_offloads_off()?;
-        let capture = bridge.cluster.capture(Extent::Whole)?;
+        let capture = bridge.cluster.capture(SnapLen::Whole)?;
         bridge.client.load(connection)?;
         bridge.client.initiate(ALICE)?;
         bridge.ping()?;
-        Ok(Run { bed, capture, bridge })
+        Ok(Run { bed: env, capture, bridge })
     }
 
     fn cluster(&self) -> &Cluster {
@@ -186,7 +195,7 @@ impl<'a> Run<'a> {
         Ok(Instant::now())
     }
 
-    /// Backs all nodes up, lets `history` happen between some traffic, and restores them. Leaves them stopped.
+    /// Backs up all nodes, runs `history` with traffic before and after, and restores the nodes. Leaves them stopped.
     fn roll_back(&mut self, history: impl FnOnce(&Self) -> Result) -> Result<Recorded> {
         self.stop()?;
         let backups = self.cluster().edges().map(|edge| self.cluster().back_up(edge, "old"));
@@ -201,7 +210,7 @@ impl<'a> Run<'a> {
 
     fn record(&self, history: impl FnOnce(&Self) -> Result) -> Result<Recorded> {
         let cluster = self.cluster();
-        let recording = cluster.fabric.capture(&cluster.path("history.pcap"), Extent::Whole)?;
+        let recording = cluster.fabric.capture(&cluster.path("history.pcap"), SnapLen::Whole)?;
         self.bridge.ping()?;
         history(self)?;
         self.bridge.ping()?;
@@ -228,49 +237,52 @@ impl<'a> Run<'a> {
 
     /// Starts the nodes, and expects that they rekey the client's SAs. With `hold`, only after the checks of `hold_stale`.
     fn recover(&mut self, recorded: &Recorded, hold: bool) -> Result {
-        let (before, mark) = (self.bridge.client.only(ALICE)?, self.bridge.client.log_length());
+        let (before, mark) = (self.bridge.client.only_sa(ALICE)?, self.bridge.client.log_length());
         if hold {
             self.hold_stale(recorded)?;
-            self.wait_for_traffic(Instant::now(), PATIENCE, "the network's return")?;
+            self.wait_for_traffic(Instant::now(), TIMEOUT, "the network recovered")?;
         } else {
             let started = self.start()?;
-            self.wait_for_traffic(started, PATIENCE, "the start")?;
+            self.wait_for_traffic(started, TIMEOUT, "the start")?;
         }
         self.expect_healthy()?;
-        let after = eventually(PATIENCE, || self.bridge.client.only(ALICE))?;
+        let after = eventually(TIMEOUT, || self.bridge.client.only_sa(ALICE))?;
         ensure!(after.spi_i != before.spi_i, "the IKE SA was not rekeyed");
         ensure!(after.virtual_addresses == before.virtual_addresses, "the client has other addresses");
         ensure!(!self.bridge.client.log_since(mark).contains("initiating IKE_SA"), "the client reconnected");
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let events = self.cluster().events()?;
-            ensure!(events.iter().any(|(_, event)| event["what"] == "recovered"), "no event reports it");
+            ensure!(
+                events.iter().any(|(_, event)| event["what"] == "recovered"),
+                "no event reports the recovery"
+            );
             Ok(())
         })?;
         self.replay(recorded)?;
-        // A child that the client made in the lost history would get in the way of `rekey_child`.
+        // A Child SA that the client created in the lost history would interfere with `rekey_child`.
         self.bridge.client.terminate(ALICE)?;
         self.bridge.client.initiate(ALICE)
     }
 
-    /// Starts the nodes, and expects that the client connects again by itself.
+    /// Starts the nodes, and expects the client to reconnect on its own.
     fn reconnect(&mut self, recorded: &Recorded) -> Result {
         let started = self.hold_stale(recorded)?;
-        self.wait_for_traffic(started, RECONNECT_PATIENCE, "the start")?;
+        self.wait_for_traffic(started, RECONNECT_TIMEOUT, "the start")?;
         self.expect_healthy()?;
         self.replay(recorded)
     }
 
-    /// Starts the nodes while nothing of theirs reaches the client, and checks the stale SAs. Returns the time of the start.
+    /// Starts the nodes with their packets to the client dropped, and checks the stale SAs. Returns the start time.
     fn hold_stale(&mut self, recorded: &Recorded) -> Result<Instant> {
         let client = Port::new(Net::Outside, "client");
-        self.cluster().fabric.rule(&format!("oifname {client} meta l4proto udp drop"))?;
+        self.cluster().fabric.add_rule(&format!("oifname {client} meta l4proto udp drop"))?;
         let started = self.start()?;
-        let sa = eventually(PATIENCE, || {
+        let sa = eventually(TIMEOUT, || {
             let sa = self.sa()?;
             ensure!(sa["state"] == "stale" && sa["children"][0]["state"] == "stale", "not stale: {sa}");
             Ok(sa)
         })?;
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let status = self.cluster().any()?.json(&["status"])?;
             ensure!(status["health"].to_string().contains("stale-sas"), "health is {}", status["health"]);
             Ok(())
@@ -280,7 +292,7 @@ impl<'a> Run<'a> {
 
         let inner = sa["inner_addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let inner: Ipv4Addr = inner.filter_map(|ip| ip.parse().ok()).next().context("no inner address")?;
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let send =
                 move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(b"secret", (inner, echo::PORT));
             self.cluster().server.within(send)??;
@@ -289,24 +301,24 @@ impl<'a> Run<'a> {
         })?;
         self.replay(recorded)?;
         let now = self.sa()?;
-        ensure!(now["state"] == "stale", "the recording has ended the stale state");
+        ensure!(now["state"] == "stale", "the replay ended the stale state");
         ensure!(now["message_ids"]["theirs"] == sa["message_ids"]["theirs"], "a request was accepted: {now}");
-        let ike = self.dropped("ike_stale")? + self.counted("pontoon_ike_exchanges_total", "refused")?;
+        let ike = self.dropped("ike_stale")? + self.counter_sum("pontoon_ike_exchanges_total", "refused")?;
         ensure!(ike > 0, "no recorded IKE message is counted as refused");
-        ensure!(self.counted("pontoon_esp_packets_total", "")? == 0, "a stale child has carried ESP");
+        ensure!(self.counter_sum("pontoon_esp_packets_total", "")? == 0, "a stale Child SA carried ESP");
         self.expect_unhealthy()?;
         self.cluster().fabric.heal()?;
         Ok(started)
     }
 
-    /// Sends the recording again. The nodes must drop its ESP packets and keep their SAs.
+    /// Replays the recording. The nodes must drop its ESP packets and keep their SAs.
     fn replay(&self, recorded: &Recorded) -> Result {
         let before = self.spis()?;
         let refused = || Ok::<_, Stop>(self.dropped("unknown_spi")? + self.dropped("replay")?);
-        // Packets are lost unjudged while a segment moves.
-        eventually(PATIENCE, || {
+        // While a segment moves, packets may be lost before they are counted.
+        eventually(TIMEOUT, || {
             let (earlier, packets) = (refused()?, recorded.packets.clone());
-            self.cluster().client.within(move || send_again(&packets))??;
+            self.cluster().client.within(move || resend(&packets))??;
             eventually(Duration::from_secs(2), || {
                 let count = refused()? - earlier;
                 ensure!(
@@ -317,37 +329,38 @@ impl<'a> Run<'a> {
                 Ok(())
             })
         })?;
-        ensure!(self.spis()? == before, "the recording has changed the SAs {before:?}");
+        ensure!(self.spis()? == before, "the replay changed the SAs {before:?}");
         Ok(())
     }
 
-    fn wait_for_traffic(&self, since: Instant, patience: Duration, event: &str) -> Result {
+    fn wait_for_traffic(&self, since: Instant, timeout: Duration, event: &str) -> Result {
         let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
-        let pulse = Pulse::start(&self.cluster().client, any, Duration::from_millis(20))?;
-        let flows = pulse.wait_for(since, 20, patience).context("no traffic");
-        // A repeated IV explains more than the outage that comes with it.
-        i1_no_repeats::check(&Seen::read(&self.bridge, self.cluster().path("wire.pcap"))?.outside)
+        let probe = EchoProbe::start(&self.cluster().client, any, Duration::from_millis(20))?;
+        let flows = probe.wait_for(since, 20, timeout).context("no traffic");
+        // Check I1 first: a repeated IV is more informative than the outage that accompanies it.
+        i1_no_repeats::check(&CapturedTraffic::read(&self.bridge, self.cluster().path("wire.pcap"))?.outside)
             .must_hold("I1")?;
         flows?;
-        let took = pulse.next_answer(since).context("no answer")?;
+        let took = probe.next_reply(since).context("no answer")?;
         self.bed.note(format_args!("traffic flows {:.2} s after {event}", took.as_secs_f64()));
         Ok(())
     }
 
     fn expect_unhealthy(&self) -> Result {
         for edge in self.cluster().present() {
-            eventually(PATIENCE, || {
-                let told = self.cluster().node(edge).tell(&["status", "--check"])?;
-                ensure!(told.code != Some(0), "{edge} is healthy without traffic: {}", told.stdout);
+            eventually(TIMEOUT, || {
+                let output = self.cluster().node(edge).cli(&["status", "--check"])?;
+                ensure!(output.code != Some(0), "{edge} is healthy without traffic: {}", output.stdout);
                 Ok(())
             })?;
         }
         Ok(())
     }
 
-    /// Nothing is critical, and no SA is stale. Other warnings, such as `disk-slow`, depend on the host.
+    /// Waits until no health code is critical and no SA is stale. Other warnings, such as `disk-slow`, depend on the
+    /// host.
     fn expect_healthy(&self) -> Result {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let health = self.cluster().any()?.json(&["status"])?["health"].to_string();
             let left = ["critical", "stale-sas", "log-unverified"].iter().any(|word| health.contains(word));
             ensure!(!left, "health is {health}");
@@ -355,16 +368,16 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// The gateway's only IKE SA.
+    /// Returns the gateway's only IKE SA.
     fn sa(&self) -> Result<Value> {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let mut sas = self.cluster().any()?.sas()?;
             ensure!(sas.len() == 1, "the gateway has {} IKE SAs", sas.len());
             Ok(sas.remove(0))
         })
     }
 
-    /// The SPIs of that IKE SA and of its children.
+    /// Returns the SPIs of that IKE SA and of its Child SAs.
     fn spis(&self) -> Result<Vec<String>> {
         let sa = self.sa()?;
         let children = sa["children"].as_array().into_iter().flatten().map(|child| &child["spi_in"]);
@@ -376,18 +389,18 @@ impl<'a> Run<'a> {
     }
 
     fn wait_for_message_id(&self, side: &str, wanted: u64) -> Result {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             ensure!(self.message_id(side)? >= wanted, "message ID {wanted} ({side}) is not reached");
             Ok(())
         })
     }
 
     fn dropped(&self, reason: &str) -> Result<u64> {
-        self.counted(DROPS, &format!("\"{reason}\""))
+        self.counter_sum(DROPS, &format!("\"{reason}\""))
     }
 
-    /// The sum over all nodes. A counter that was never raised may be missing.
-    fn counted(&self, name: &str, label: &str) -> Result<u64> {
+    /// Sums a counter over all nodes. A counter that was never incremented may be missing.
+    fn counter_sum(&self, name: &str, label: &str) -> Result<u64> {
         let mut sum = 0;
         for edge in self.cluster().present() {
             let metrics = self.cluster().node(edge).metrics()?;
@@ -401,11 +414,11 @@ impl<'a> Run<'a> {
     /// Checks I1, I7 and I8 on the capture.
     fn end(self) -> Result {
         self.bridge.ping()?;
-        let seen = Seen::read(&self.bridge, self.capture.stop()?)?;
+        let seen = CapturedTraffic::read(&self.bridge, self.capture.stop()?)?;
         i1_no_repeats::check(&seen.outside).must_hold("I1")?;
         i8_closed::check_outside(&seen.outside, &inner_networks()?).must_hold("I8")?;
         let mut once = i7_once::Checker::default();
-        seen.for_each_inside(&self.bridge, |frame| once.see(frame, echo::PORT))?;
+        seen.for_each_inside(&self.bridge, |frame| once.observe(frame, echo::PORT))?;
         once.finish(0).must_hold("I7")
     }
 }

@@ -1,67 +1,68 @@
-//! The Raft side of a restore: a node with an older log is detected, does not vote on it, and catches up by itself.
+//! The Raft side of a restore: a node with an older log is detected, does not vote based on it, and catches up
+//! automatically.
 
 use std::time::Duration;
 
 use super::Scenario;
 use crate::ensure;
-use crate::fixtures::cluster::{Allowed, Bridge, Proof};
+use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::Gateway;
-use crate::net::world::capture::Extent;
+use crate::net::world::capture::SnapLen;
 use crate::net::world::cluster::restore::Backup;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::{Build, released_program};
-use crate::net::world::{Bed, eventually};
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "r3-one-restored",
-        what: "one node of three gets an older data_dir: it catches up, and the next failure costs no SA",
+        description: "one node of three gets an older data_dir: it catches up, and the next failure costs no SA",
         run: one_restored,
     },
     Scenario {
         name: "r3-no-vote",
-        what: "a restored node does not elect a lagging one; the third returns and nothing is lost",
+        description: "a restored node does not elect a lagging one; the third returns and nothing is lost",
         run: no_vote,
     },
     Scenario {
         name: "r3-diverged",
-        what: "two nodes are restored behind a partition; the third discards its log when it returns",
+        description: "two nodes are restored behind a partition; the third discards its log when it returns",
         run: diverged,
     },
     Scenario {
         name: "r3-beside-release",
-        what: "a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity",
+        description: "a rolling upgrade from the released program keeps the SAs; it reads a log with a discontinuity",
         run: beside_release,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn one_restored(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
-    let proof = Proof::begin(&bridge, Extent::Heads)?;
+fn one_restored(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
     for reboots in [false, true] {
         let leader = bridge.cluster.leader()?;
         let [restored, _] = others(&bridge.cluster, leader)?;
         let backup = back_up(&mut bridge.cluster, restored)?;
-        eventually(PATIENCE, || bridge.ping())?;
+        eventually(TIMEOUT, || bridge.ping())?;
         bridge.cluster.kill(restored)?;
-        put_back(&mut bridge.cluster, &backup, reboots)?;
+        restore_and_restart(&mut bridge.cluster, &backup, reboots)?;
         bridge.cluster.wait_ready()?;
         bridge.cluster.wait_settled()?;
 
         bridge.cluster.kill(leader)?;
         bridge.cluster.wait_settled()?;
-        eventually(PATIENCE, || bridge.ping())?;
+        eventually(TIMEOUT, || bridge.ping())?;
         start(&mut bridge.cluster, leader)?;
     }
     require_no_discontinuity(&bridge.cluster)?;
-    proof.end(bed, &bridge, Allowed::default()).map(drop)
+    proof.finish(env, &bridge, Allowed::default()).map(drop)
 }
 
-fn no_vote(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+fn no_vote(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let complete = bridge.cluster.leader()?;
     let [restored, lagging] = others(&bridge.cluster, complete)?;
     let backup = back_up(&mut bridge.cluster, restored)?;
@@ -71,41 +72,41 @@ fn no_vote(bed: &Bed) -> Result {
     bridge.cluster.kill(complete)?;
     bridge.cluster.kill(restored)?;
 
-    put_back(&mut bridge.cluster, &backup, false)?;
+    restore_and_restart(&mut bridge.cluster, &backup, false)?;
     bridge.cluster.restart(lagging)?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let log = bridge.cluster.node(lagging).log();
         ensure!(log.contains("waiting for the voters"), "{lagging} has not noticed the missing entries");
         require_health(&bridge.cluster, restored, "log-unverified")
     })?;
     for edge in [restored, lagging] {
-        let told = bridge.cluster.node(edge).tell(&["status", "--check"])?;
-        ensure!(told.code != Some(0), "`status --check` on {edge} reports no problem");
+        let output = bridge.cluster.node(edge).cli(&["status", "--check"])?;
+        ensure!(output.code != Some(0), "`status --check` on {edge} reports no problem");
     }
 
     start(&mut bridge.cluster, complete)?;
     require_revision(&bridge.cluster, revision)?;
     require_no_discontinuity(&bridge.cluster)?;
-    eventually(PATIENCE, || bridge.ping())
+    eventually(TIMEOUT, || bridge.ping())
 }
 
-fn diverged(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
+fn diverged(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let survivor = bridge.cluster.leader()?;
     let restored = others(&bridge.cluster, survivor)?;
     let backups = [back_up(&mut bridge.cluster, restored[0])?, back_up(&mut bridge.cluster, restored[1])?];
     let lost_revision = change_configuration(&bridge.cluster, survivor)?;
-    eventually(PATIENCE, || bridge.ping())?;
+    eventually(TIMEOUT, || bridge.ping())?;
 
     bridge.cluster.partition(&[survivor])?;
     restored.iter().try_for_each(|edge| bridge.cluster.kill(*edge))?;
-    backups.iter().try_for_each(|backup| put_back(&mut bridge.cluster, backup, true))?;
+    backups.iter().try_for_each(|backup| restore_and_restart(&mut bridge.cluster, backup, true))?;
     bridge.cluster.wait_ready()?;
     bridge.cluster.wait_settled()?;
-    eventually(PATIENCE, || bridge.ping())?;
+    eventually(TIMEOUT, || bridge.ping())?;
 
     bridge.cluster.heal()?;
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         let log = bridge.cluster.node(survivor).log();
         ensure!(log.contains("discarded a log"), "{survivor} still has the lost history");
         Ok(())
@@ -115,36 +116,37 @@ fn diverged(bed: &Bed) -> Result {
     require_revision(&bridge.cluster, lost_revision - 1)?;
     bridge.cluster.kill(restored[0])?;
     bridge.cluster.wait_settled()?;
-    eventually(PATIENCE, || bridge.ping())
+    eventually(TIMEOUT, || bridge.ping())
 }
 
-fn beside_release(bed: &Bed) -> Result {
+fn beside_release(env: &TestEnv) -> Result {
     released_program()?;
-    let mut bridge = Bridge::connected(bed, Shape { build: Build::Released, ..Shape::unhurried() })?;
-    let proof = Proof::begin(&bridge, Extent::Heads)?;
+    let mut bridge =
+        ClusterFixture::connected(env, ClusterSpec { build: Build::Released, ..ClusterSpec::relaxed() })?;
+    let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
     let edges: Vec<Edge> = bridge.cluster.edges().collect();
     for &edge in &edges {
         // The others elect a leader and take over, in each mix of the two programs.
         bridge.cluster.kill(edge)?;
         bridge.cluster.wait_settled()?;
-        eventually(PATIENCE, || bridge.ping())?;
+        eventually(TIMEOUT, || bridge.ping())?;
         bridge.cluster.install(edge, Build::Current);
         start(&mut bridge.cluster, edge)?;
     }
     require_no_discontinuity(&bridge.cluster)?;
-    proof.end(bed, &bridge, Allowed::default())?;
+    proof.finish(env, &bridge, Allowed::default())?;
 
     edges.iter().try_for_each(|edge| bridge.cluster.kill(*edge))?;
     edges.iter().try_for_each(|edge| bridge.cluster.reboot(*edge))?;
     edges.iter().try_for_each(|edge| bridge.cluster.restart(*edge))?;
     bridge.cluster.wait_ready()?;
-    eventually(PATIENCE, || bridge.ping())?;
+    eventually(TIMEOUT, || bridge.ping())?;
     bridge.cluster.stop(edges[0])?;
     bridge.cluster.install(edges[0], Build::Released);
     start(&mut bridge.cluster, edges[0])?;
     let digests = bridge.cluster.digests()?;
     ensure!(digests.iter().all(|(.., digest)| *digest == digests[0].2), "the states differ: {digests:?}");
-    eventually(PATIENCE, || bridge.ping())
+    eventually(TIMEOUT, || bridge.ping())
 }
 
 fn others(cluster: &Cluster, edge: Edge) -> Result<[Edge; 2]> {
@@ -159,7 +161,7 @@ fn back_up(cluster: &mut Cluster, edge: Edge) -> Result<Backup> {
     start(cluster, edge).map(|()| backup)
 }
 
-fn put_back(cluster: &mut Cluster, backup: &Backup, reboots: bool) -> Result {
+fn restore_and_restart(cluster: &mut Cluster, backup: &Backup, reboots: bool) -> Result {
     cluster.restore(backup)?;
     if reboots {
         cluster.reboot(backup.edge)?;

@@ -1,4 +1,5 @@
-//! "N more may fail" counts only voters that replicate: a voter that answers but stores nothing is reported by every node.
+//! "N more may fail" counts only voters that replicate. Every node must report a voter that responds but stores
+//! nothing.
 
 use std::time::{Duration, Instant};
 
@@ -8,45 +9,45 @@ use serde_json::Value;
 use super::Scenario;
 use crate::ensure;
 use crate::fixtures::single_node::Gateway;
-use crate::net::world::cluster::{Cluster, Edge, Shape};
-use crate::net::world::disk::Trouble;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
+use crate::net::world::disk::DiskFault;
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, eventually};
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "u3-stalled-disk",
-        what: "a voter whose disk hangs is not spare, on any node; steady commits raise nothing (strace)",
+        description: "a voter whose disk hangs is not spare, on any node; steady commits raise nothing (strace)",
         run: stalled_disk,
     },
     Scenario {
         name: "u3-mtu-black-hole",
-        what: "voters that get heartbeats but no entries are not spare; without a replicating majority it is critical",
+        description: "voters that get heartbeats but no entries are not spare; without a replicating majority it is critical",
         run: mtu_black_hole,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 /// Longer than a voter may lag in profile `ci`.
 const LOAD_FOR: Duration = Duration::from_secs(6);
 
-fn stalled_disk(bed: &Bed) -> Result {
-    let cluster = Cluster::start(bed, Shape::unhurried(), &Gateway::default().toml())?;
+fn stalled_disk(env: &TestEnv) -> Result {
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     wait_spare(&cluster, 1)?;
     let (leader, stalled) = (cluster.leader()?, follower(&cluster)?);
-    let commit = || cluster.node(leader).must(&["undrain"]).map(drop);
+    let commit = || cluster.node(leader).cli_ok(&["undrain"]).map(drop);
 
-    let (warnings, begun) = (lag_warnings(&cluster)?, Instant::now());
-    while begun.elapsed() < LOAD_FOR {
+    let (warnings, started) = (lag_warnings(&cluster)?, Instant::now());
+    while started.elapsed() < LOAD_FOR {
         commit()?;
     }
     ensure!(lag_warnings(&cluster)? == warnings, "voter-lagging was raised or cleared under steady load");
 
-    let strain = cluster.strain_disk(stalled, Trouble::Slow(Duration::from_secs(600)))?;
-    eventually(PATIENCE, || commit().and_then(|()| all_report(&cluster, stalled)))?;
+    let strain = cluster.inject_disk_fault(stalled, DiskFault::Slow(Duration::from_secs(600)))?;
+    eventually(TIMEOUT, || commit().and_then(|()| all_report(&cluster, stalled)))?;
     let other = cluster.edges().find(|edge| ![leader, stalled].contains(edge)).context("three nodes")?;
-    let leave = cluster.node(other).tell(&["leave"])?;
+    let leave = cluster.node(other).cli(&["leave"])?;
     ensure!(leave.code == Some(6), "`leave` relies on {stalled}: {:?} {}", leave.code, leave.stderr);
     let drained = cluster.node(leader).json(&["drain", &other.to_string()])?;
     ensure!(drained["safe_to_stop"] == false, "`drain` relies on {stalled}: {drained}");
@@ -54,39 +55,39 @@ fn stalled_disk(bed: &Bed) -> Result {
     wait_spare(&cluster, 1)
 }
 
-fn mtu_black_hole(bed: &Bed) -> Result {
-    let cluster = Cluster::start(bed, Shape::unhurried(), &Gateway::default().toml())?;
+fn mtu_black_hole(env: &TestEnv) -> Result {
+    let cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
     wait_spare(&cluster, 1)?;
     let (leader, first) = (cluster.leader()?, follower(&cluster)?);
     let second = cluster.edges().find(|edge| ![leader, first].contains(edge)).context("three nodes")?;
     let drop_large =
-        |edge: Edge| cluster.fabric.rule(&format!("ip daddr {} ip length > 1400 drop", edge.link()));
+        |edge: Edge| cluster.fabric.add_rule(&format!("ip daddr {} ip length > 1400 drop", edge.link()));
 
     drop_large(first)?;
     // The command may report that one node lags; the checks below fail if nothing was committed.
     let applied = cluster.node(leader).apply(&padded_gateway(8_000));
-    eventually(PATIENCE, || all_report(&cluster, first)).context(format!("after the apply {applied:?}"))?;
+    eventually(TIMEOUT, || all_report(&cluster, first)).context(format!("after the apply {applied:?}"))?;
 
     drop_large(second)?;
     ensure!(cluster.node(leader).apply(&padded_gateway(8_000)).is_err(), "a commit without a majority");
     for edge in cluster.edges() {
-        let text = eventually(PATIENCE, || health_text(cluster.node(edge), "no-quorum"))?;
-        bed.note(format_args!("{edge}: {text}"));
+        let text = eventually(TIMEOUT, || health_text(cluster.node(edge), "no-quorum"))?;
+        env.note(format_args!("{edge}: {text}"));
     }
     cluster.fabric.heal()?;
     wait_spare(&cluster, 1)
 }
 
-/// Every node, the lagging one included, must show all voters up and none spare.
+/// Checks that every node, including the lagging one, shows all voters up and none spare.
 fn all_report(cluster: &Cluster, lagging: Edge) -> Result {
     for edge in cluster.edges() {
         let node = cluster.node(edge);
         let quorum = &node.json(&["status"])?["quorum"];
         ensure!(quorum["up"] == 3 && quorum["spare"] == 0, "{edge} shows {quorum}");
         ensure!(node.metric("pontoon_quorum_spare_nodes", "")? == 0.0, "{edge} exports a spare node");
-        ensure!(node.tell(&["status", "--check"])?.code == Some(8), "`status --check` passes on {edge}");
+        ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes on {edge}");
         let text = health_text(node, "voter-lagging")?;
-        ensure!(text.starts_with(&format!("{lagging} is ")) && !text.contains(';'), "{edge} says: {text}");
+        ensure!(text.starts_with(&format!("{lagging} is ")) && !text.contains(';'), "{edge} reports: {text}");
         ensure!(member_row(node, lagging)?["replicating"] == false, "{edge} shows {lagging} as replicating");
     }
     health_text(cluster.node(lagging), "catching-up").map(drop)
@@ -98,7 +99,7 @@ fn lag_warnings(cluster: &Cluster) -> Result<usize> {
 
 /// Waits until every node counts `spare` voters and has no warning about replication.
 pub(super) fn wait_spare(cluster: &Cluster, spare: u64) -> Result {
-    eventually(PATIENCE, || {
+    eventually(TIMEOUT, || {
         for edge in cluster.present() {
             let status = cluster.node(edge).json(&["status"])?;
             ensure!(status["quorum"]["spare"] == spare, "{edge} shows {}", status["quorum"]);
@@ -110,7 +111,7 @@ pub(super) fn wait_spare(cluster: &Cluster, spare: u64) -> Result {
     })
 }
 
-/// The text of a health code; an error if it is not raised.
+/// Returns the text of a health code, or an error if it is not raised.
 pub(super) fn health_text(node: &Pontoon, code: &str) -> Result<String> {
     let status = node.json(&["status"])?;
     let text = raised(&status, code).map(str::to_owned);
@@ -121,14 +122,14 @@ fn raised<'a>(status: &'a Value, code: &str) -> Option<&'a str> {
     status["health"].as_array()?.iter().find(|health| health["code"] == code)?["text"].as_str()
 }
 
-/// The row of `edge` in `pontoon members` on `node`.
+/// Returns the row of `edge` in `pontoon members` on `node`.
 pub(super) fn member_row(node: &Pontoon, edge: Edge) -> Result<Value> {
     let members = node.json(&["members"])?;
     let mut rows = members["members"].as_array().into_iter().flatten();
     rows.find(|row| row["name"] == *edge.to_string()).cloned().context(format!("no {edge} in {members}"))
 }
 
-pub(super) fn three(cluster: &Cluster) -> Result<[Edge; 3]> {
+pub(super) fn three_edges(cluster: &Cluster) -> Result<[Edge; 3]> {
     cluster.edges().collect::<Vec<_>>().try_into().ok().context("three nodes")
 }
 
@@ -137,7 +138,7 @@ pub(super) fn follower(cluster: &Cluster) -> Result<Edge> {
     cluster.edges().find(|edge| *edge != leader).context("a follower")
 }
 
-/// The default configuration, followed by about `bytes` of comments that differ with every call.
+/// Returns the default configuration, followed by about `bytes` of comments that differ with every call.
 pub(super) fn padded_gateway(bytes: usize) -> String {
     let line = format!("# {:097}\n", OsRng.u64());
     Gateway::default().toml() + &line.repeat(bytes / line.len())

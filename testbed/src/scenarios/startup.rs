@@ -4,59 +4,59 @@ use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
 use super::Scenario;
-use super::spare_voters::{health_text, member_row, three, wait_spare};
+use super::spare_voters::{health_text, member_row, three_edges, wait_spare};
 use crate::ensure;
-use crate::fixtures::cluster::Bridge;
+use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Gateway, server};
-use crate::net::world::cluster::{Cluster, Edge, Shape};
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::Pontoon;
-use crate::net::world::{Bed, eventually};
+use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "u1-cold-start",
-        what: "after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped",
+        description: "after a power cut one node is alone for 65 s: it waits, reports why, and can be stopped",
         run: cold_start,
     },
     Scenario {
         name: "u1-half-started",
-        what: "a joining node whose actors cannot start exits and gets no vote",
+        description: "a joining node whose actors cannot start exits and gets no vote",
         run: half_started,
     },
 ];
 
-const PATIENCE: Duration = Duration::from_secs(40);
-/// Longer than a minute, the longest timeout on the way to a started node.
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// Longer than one minute, the longest timeout during start-up.
 const ALONE_FOR: Duration = Duration::from_secs(65);
 
-fn cold_start(bed: &Bed) -> Result {
-    let mut bridge = Bridge::connected(bed, Shape::unhurried())?;
-    let before = bridge.client.only(ALICE)?;
+fn cold_start(env: &TestEnv) -> Result {
+    let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let before = bridge.client.only_sa(ALICE)?;
     let cluster = &mut bridge.cluster;
-    let [alone, second, third] = three(cluster)?;
+    let [alone, second, third] = three_edges(cluster)?;
     [alone, second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
 
     cluster.restart(alone)?;
-    eventually(PATIENCE, || health_text(cluster.node(alone), "no-quorum"))?;
+    eventually(TIMEOUT, || health_text(cluster.node(alone), "no-quorum"))?;
     cluster.stop(alone).context("a stop while it waits")?;
 
     let path = cluster.path("notify");
     let manager = UnixDatagram::bind(&path).context("a socket for notifications")?;
-    manager.set_read_timeout(Some(PATIENCE))?;
+    manager.set_read_timeout(Some(TIMEOUT))?;
     let path = path.to_string_lossy().into_owned();
     cluster.supervise(alone, vec![("NOTIFY_SOCKET", path), ("WATCHDOG_USEC", "5000000".into())]);
     cluster.restart(alone)?;
-    let (begun, mut ready) = (Instant::now(), false);
-    // systemd needs READY=1 to end its start timeout, and then WATCHDOG=1 again and again.
-    while begun.elapsed() < ALONE_FOR {
+    let (started, mut ready) = (Instant::now(), false);
+    // systemd needs READY=1 to end its start timeout, and then periodic WATCHDOG=1.
+    while started.elapsed() < ALONE_FOR {
         let mut message = [0; 256];
         let received = manager.recv(&mut message);
-        if let Some(ended) = cluster.node(alone).ended() {
+        if let Some(ended) = cluster.node(alone).unexpected_exit() {
             return Err(format!("{alone}: {ended}").into());
         }
         let message = &message[..received.context("no notification for the service manager")?];
-        ensure!(message != b"STOPPING=1", "{alone} stops after {:?}", begun.elapsed());
+        ensure!(message != b"STOPPING=1", "{alone} stops after {:?}", started.elapsed());
         ready |= message == b"READY=1";
     }
     ensure!(ready, "{alone} did not send READY=1");
@@ -68,39 +68,39 @@ fn cold_start(bed: &Bed) -> Result {
     cluster.wait_ready()?;
     wait_spare(cluster, 1)?;
     bridge.ping()?;
-    ensure!(bridge.client.only(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
+    ensure!(bridge.client.only_sa(ALICE)?.spi_r == before.spi_r, "the client had to reconnect");
     Ok(())
 }
 
 fn reports_waiting(node: &Pontoon) -> Result {
     health_text(node, "no-quorum")?;
     let starting = health_text(node, "starting")?;
-    ensure!(starting.contains("waiting for a majority"), "health says: {starting}");
-    ensure!(node.tell(&["status", "--check"])?.code == Some(8), "`status --check` passes");
-    let ready = node.tell(&["wait", "--for", "ready", "--timeout", "1s"])?;
-    ensure!(ready.code == Some(7), "`wait --for ready` ends with {:?}", ready.code);
-    node.must(&["members"]).map(drop)
+    ensure!(starting.contains("waiting for a majority"), "the health text is: {starting}");
+    ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    let ready = node.cli(&["wait", "--for", "ready", "--timeout", "1s"])?;
+    ensure!(ready.code == Some(7), "`wait --for ready` exits with {:?}", ready.code);
+    node.cli_ok(&["members"]).map(drop)
 }
 
-/// The start reads the node's credentials once more after the catch-up. The leader cannot reach the node until that file
-/// is gone.
-fn half_started(bed: &Bed) -> Result {
-    let shape = Shape { members: Some(2), ..Shape::unhurried() };
-    let mut cluster = Cluster::start(bed, shape, &Gateway::default().toml())?;
-    let [first, _, joiner] = three(&cluster)?;
-    cluster.fabric.rule(&format!("ip daddr {} tcp dport 7400 drop", joiner.link()))?;
-    let token = cluster.node(first).must(&["token", "create"])?;
-    let mut join = cluster.node(joiner).begin(&["join", &first.advertised(), "--token", token.trim()])?;
+/// Start-up reads the node's credentials again after the catch-up. The leader is kept from reaching the node until that
+/// file has been removed.
+fn half_started(env: &TestEnv) -> Result {
+    let shape = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
+    let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
+    let [first, _, joiner] = three_edges(&cluster)?;
+    cluster.fabric.add_rule(&format!("ip daddr {} tcp dport 7400 drop", joiner.link()))?;
+    let token = cluster.node(first).cli_ok(&["token", "create"])?;
+    let mut join = cluster.node(joiner).spawn_cli(&["join", &first.advertised(), "--token", token.trim()])?;
     // It lists segments once Raft runs.
-    eventually(PATIENCE, || cluster.node(joiner).must(&["segments"]))?;
-    ensure!(cluster.node(joiner).tell(&["status", "--check"])?.code == Some(8), "`status --check` passes");
+    eventually(TIMEOUT, || cluster.node(joiner).cli_ok(&["segments"]))?;
+    ensure!(cluster.node(joiner).cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
     let (credentials, aside) =
         (cluster.node(joiner).data_dir().join("credentials"), cluster.path("credentials"));
     std::fs::rename(&credentials, &aside).context(credentials.display())?;
     cluster.fabric.heal()?;
 
-    ensure!(!join.wait_end(PATIENCE)?.success(), "the join succeeded: {}", join.log());
-    let ended = cluster.wait_end(joiner);
+    ensure!(!join.wait_exit(TIMEOUT)?.success(), "the join succeeded: {}", join.log());
+    let ended = cluster.wait_failure_exit(joiner);
     let vote = vote_of(&cluster, first, joiner)?;
     ensure!(vote == "learner", "{joiner} is a {vote} without its actors");
     ended?;

@@ -8,12 +8,12 @@ use super::systemd_service::boot;
 use crate::ensure;
 use crate::fixtures::single_node::ALICE;
 use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::{Bed, INNER_DEVICE, SERVER, World, eventually};
+use crate::net::world::{INNER_DEVICE, SERVER, TestEnv, World, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
     name: "o2-late-address",
-    what: "systemd retries until the node's address is up, and keeps the runtime directory over a stop",
+    description: "systemd retries until the node's address is up, and keeps the runtime directory over a stop",
     run: late_address,
 }];
 
@@ -22,8 +22,8 @@ const LATE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 3);
 /// More than systemd's default start limit of five.
 const FAILED_STARTS: u32 = 6;
 
-fn late_address(bed: &Bed) -> Result {
-    let world = World::new(bed)?;
+fn late_address(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
     let systemd = boot(&world, LATE)?;
     systemd.run(&["systemctl", "start", "--no-block", "pontoon"])?;
     eventually(Duration::from_secs(40), || {

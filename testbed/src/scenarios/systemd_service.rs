@@ -1,5 +1,5 @@
-//! The daemon as a service. What a service manager hears of it (`Type=notify`, `WatchdogSec=`), with a socket of our own; and
-//! the unit file that we ship, hardening and all, under the real systemd.
+//! The daemon as a service: its notifications (`Type=notify`, `WatchdogSec=`), read from a test socket, and the shipped
+//! unit file with its hardening under real systemd.
 
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixDatagram;
@@ -12,58 +12,58 @@ use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::world::pontoon::{PSK, Pontoon};
 use crate::net::world::systemd::Systemd;
 use crate::net::world::{
-    Bed, INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, SERVER, SERVICE, World, pontoon,
+    INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, SERVER, SERVICE, TestEnv, World, pontoon,
 };
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
         name: "s8-service",
-        what: "a service manager is told of the start, of life, and of the stop before it begins",
+        description: "the service manager gets READY, WATCHDOG and STOPPING notifications",
         run: service,
     },
     Scenario {
         name: "s8-systemd",
-        what: "the unit file under systemd: a client connects, a hung daemon is replaced, a stop cleans up",
+        description: "the unit file under systemd: a client connects, a hung daemon is replaced, a stop cleans up",
         run: systemd,
     },
 ];
 
 /// A debug build on a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn service(bed: &Bed) -> Result {
-    let world = World::new(bed)?;
+fn service(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
     let mut node = Pontoon::start(&world, &Gateway::default().toml())?;
     let path = world.path("notify");
     let manager = UnixDatagram::bind(&path).context("a socket for notifications")?;
-    manager.set_read_timeout(Some(PATIENCE))?;
+    manager.set_read_timeout(Some(TIMEOUT))?;
     let path = path.to_string_lossy().into_owned();
-    // Few enough signs of life for the queue of a socket that nobody reads while the node stops.
+    // Keep watchdog pings rare enough to fit the socket's queue, which is not read while the node stops.
     node.supervise(vec![("NOTIFY_SOCKET", path), ("WATCHDOG_USEC", "4000000".into())]);
 
     node.stop()?;
     node.restart()?;
-    let mut told = Vec::new();
-    while !told.contains(&"READY=1".to_owned())
-        || told.iter().filter(|told| *told == "WATCHDOG=1").count() < 2
+    let mut messages = Vec::new();
+    while !messages.contains(&"READY=1".to_owned())
+        || messages.iter().filter(|messages| *messages == "WATCHDOG=1").count() < 2
     {
-        told.push(heard(&manager)?);
+        messages.push(receive_notification(&manager)?);
     }
-    ensure!(told.len() == 3, "a node that starts and lives tells {told:?}");
+    ensure!(messages.len() == 3, "a starting node sent {messages:?}");
     node.stop()?;
-    // It has ended: all that it told waits to be read.
+    // The node has exited, so all its notifications are queued.
     manager.set_nonblocking(true)?;
-    let told: Vec<String> = std::iter::from_fn(|| heard(&manager).ok()).collect();
-    let stopping = told.iter().filter(|told| *told == "STOPPING=1").count();
-    ensure!(stopping == 1, "a node that stops tells {told:?}");
+    let messages: Vec<String> = std::iter::from_fn(|| receive_notification(&manager).ok()).collect();
+    let stopping = messages.iter().filter(|messages| *messages == "STOPPING=1").count();
+    ensure!(stopping == 1, "a stopping node sent {messages:?}");
     Ok(())
 }
 
-fn systemd(bed: &Bed) -> Result {
-    let world = World::new(bed)?;
+fn systemd(env: &TestEnv) -> Result {
+    let world = World::new(env)?;
     let systemd = boot(&world, NODE)?;
-    // Returns when the daemon has said that it can be asked.
+    // Returns once the daemon has sent READY=1.
     systemd.run(&["systemctl", "start", "pontoon"])?;
     systemd.run(&["pontoon", "init", "--name", "test"])?;
     systemd.run(&["pontoon", "config", "apply", "/etc/pontoon/gateway.toml"])?;
@@ -73,20 +73,20 @@ fn systemd(bed: &Bed) -> Result {
     client.load(&Connection::client(ALICE))?;
     client.initiate(ALICE)?;
     world.ping(SERVER.into(), 3)?;
-    let before = client.only(ALICE)?;
+    let before = client.only_sa(ALICE)?;
 
     systemd.run(&["systemctl", "kill", "--signal", "STOP", "--kill-who", "main", "pontoon"])?;
     systemd.wait_for("NRestarts", "1")?;
     systemd.wait_for("ActiveState", "active")?;
     systemd.run(&["pontoon", "wait", "--for", "ready", "--timeout", "30s"])?;
     world.ping(SERVER.into(), 3)?;
-    let after = client.only(ALICE)?;
-    ensure!(before.spi_r == after.spi_r, "the client connected anew");
+    let after = client.only_sa(ALICE)?;
+    ensure!(before.spi_r == after.spi_r, "the client had to reconnect");
 
     systemd.run(&["systemctl", "stop", "pontoon"])?;
     let result = systemd.property("Result")?;
-    ensure!(result == "success", "the stop ended with {result}");
-    ensure!(!pontoon::has_tun(&world.gateway), "the TUN device stays");
+    ensure!(result == "success", "the unit stopped with result {result}");
+    ensure!(!pontoon::has_tun(&world.gateway), "the TUN device was not removed");
     Ok(())
 }
 
@@ -94,7 +94,7 @@ fn systemd(bed: &Bed) -> Result {
 pub(super) fn boot(world: &World, advertise: Ipv4Addr) -> Result<Systemd> {
     let files = world.path("etc");
     std::fs::create_dir_all(&files).context(files.display())?;
-    // Folders, socket and user are those of the unit file.
+    // The directories, socket and user come from the unit file.
     let node = format!(
         r#"name      = "edge-1"
 advertise = "{advertise}:7400"
@@ -114,8 +114,8 @@ address = ["{INSIDE}/24", "{INSIDE6}/64"]
     Systemd::boot(&world.gateway, &files, &world.path("systemd"))
 }
 
-fn heard(manager: &UnixDatagram) -> Result<String> {
+fn receive_notification(manager: &UnixDatagram) -> Result<String> {
     let mut text = [0; 256];
-    let length = manager.recv(&mut text).context("nothing is told")?;
+    let length = manager.recv(&mut text).context("no notification")?;
     Ok(String::from_utf8_lossy(&text[..length]).into_owned())
 }

@@ -1,12 +1,13 @@
-//! A client of the gateway: our own initiator, `ipsec::client`, and a program behind it that sends notes and wants answers.
+//! A simulated client: the built-in initiator, `ipsec::client`, and an application that sends probes and expects
+//! replies.
 //!
-//! It comes, rekeys, goes and comes again by the seed, and changes its address: every other one knows that and tells the gateway
-//! (MOBIKE), the others have a NAT that does not tell them. What it was told that it has, it must keep: an end that it did not
-//! ask for is a violation (I4). A discontinuity makes two exceptions:
+//! Driven by the seed, it connects, rekeys, disconnects, reconnects and changes its address. Every second client
+//! announces the change (MOBIKE); the others are behind a NAT that rebinds without notice. An established SA must
+//! survive: a deletion that the client did not request is a violation (I4). A discontinuity allows two exceptions:
 //!
-//! - The SA is *damaged*: the gateway has lost one of its exchanges, or the guest has moved while it is stale. The guest
-//!   connects again if the SA stays silent, as a client with DPD does.
-//! - The guest is in the middle of a rekey, which a stale SA does not answer. The gateway may then delete the SA.
+//! - The SA is *damaged*: the gateway has lost one of its exchanges, or the client has moved while it is stale. The
+//!   client reconnects if the SA stays unresponsive, as a client with DPD does.
+//! - The client is in the middle of a rekey, which a stale SA does not answer. The gateway may then delete the SA.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -15,7 +16,7 @@ use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use crypto::rng::OsRng;
-use ipsec::client::{Client, Config, Dialect, End, Event, Order, Output, Retransmit};
+use ipsec::client::{Client, ClientCommand, Config, Dialect, EndReason, Event, Output, Retransmit};
 use ipsec::datagram::Datagram;
 use ipsec::policy::{EspProposal, Identity, IkeProposal, Network, Selector};
 use ipsec::spec::NON_ESP_MARKER;
@@ -23,66 +24,66 @@ use ipsec::types::{Millis, Spi};
 use ipsec::wire::{Class, Port, classify};
 
 use super::checker;
-use super::checker::{Invariant, Note};
+use super::checker::{Invariant, Probe};
 use super::host::{IKE, NAT_T, SERVICE};
-use super::profile::stretched;
-use super::rng::Dice;
+use super::profile::scaled;
+use super::rng::SimRng;
 
-/// What the protected network is, and who answers there.
+/// The echo server in the protected network.
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 5);
 
-/// Guests wait long for an answer: it is the gateway that is judged, not their patience.
+/// Clients retransmit almost indefinitely, so that a client timeout never causes a violation.
 const RETRANSMIT: Retransmit = Retransmit { first_ms: 400, percent: 100, tries: 1_000 };
 
-/// Who has no connection for so long begins anew, as a person would.
-const BEGIN_ANEW_MS: u64 = 4_000;
+/// Time after which a client that has not connected starts over.
+const CONNECT_TIMEOUT_MS: u64 = 4_000;
 
-/// How long a guest waits for answers on an SA that a restore has damaged.
+/// How long a client waits for replies on an SA that a restore has damaged.
 const DEAD_PEER_MS: u64 = 3_000;
 
-/// What a guest may do next, and how long it stays before.
-const STAY_MS: (u64, u64) = (500, 8_000);
+/// Range of the time between a client's actions.
+const ACTION_INTERVAL_MS: (u64, u64) = (500, 8_000);
 
-pub struct Guest {
-    pub place: u64,
+pub struct SimClient {
+    pub index: u64,
     pub address: SocketAddr,
-    pub knows_secret: bool,
+    pub has_psk: bool,
     client: Option<Client>,
-    /// The gateway's SPI of the IKE SA that it was told of.
-    has: Option<Spi>,
+    /// The gateway's SPI of the IKE SA that the gateway has confirmed.
+    established_spi: Option<Spi>,
     /// When a restore damaged its SA, until an undamaged SA carries an answer.
     damaged_at: Option<u64>,
-    begun_at: u64,
-    next_act: u64,
-    next_note: u64,
+    started_at: u64,
+    next_action: u64,
+    next_probe: u64,
     pace_ms: u64,
-    numbers: u64,
+    probes_sent: u64,
     leaving: bool,
-    /// A rekey that it has started is not finished.
+    /// A rekey that it initiated is in progress.
     rekeying: bool,
     pub answered_at: u64,
     pub answers: u64,
     pub connects: u64,
-    /// Connections that it gave up or lost after a restore.
+    /// Connections that it abandoned or lost after a restore.
     pub forfeited: u64,
-    dice: Dice,
+    rng: SimRng,
 }
 
-/// Networks that a guest may be in.
+/// Number of networks that a client moves between.
 const NETWORKS: usize = 4;
 
-/// The address of a guest in one of them.
-fn address(place: u64, network: usize) -> SocketAddr {
-    (Ipv4Addr::new(203, 0, 113 + network as u8, 10 + place as u8), NAT_T).into()
+/// Returns a client's address in one of those networks.
+fn address(index: u64, network: usize) -> SocketAddr {
+    (Ipv4Addr::new(203, 0, 113 + network as u8, 10 + index as u8), NAT_T).into()
 }
 
-/// Else the guest is behind a NAT that has another address now and then.
-fn is_mobile(place: u64) -> bool {
-    place.is_multiple_of(2)
+/// Returns whether the client uses MOBIKE. Otherwise it is behind a NAT that occasionally changes its address.
+fn is_mobile(index: u64) -> bool {
+    index.is_multiple_of(2)
 }
 
-/// Whose address this is, wherever he is now: what the judges know a guest by.
-pub fn place_of(address: IpAddr) -> Option<u8> {
+/// Returns the index of the client with this address in any network. The checker identifies clients by it.
+pub fn client_index(address: IpAddr) -> Option<u8> {
     match address {
         IpAddr::V4(ip) => ip.octets()[3].checked_sub(10),
         IpAddr::V6(_) => None,
@@ -92,29 +93,29 @@ pub fn place_of(address: IpAddr) -> Option<u8> {
 /// A datagram to the service address.
 pub type ToGateway = (u16, Vec<u8>);
 
-impl Guest {
-    pub fn new(place: u64, knows_secret: bool, mut dice: Dice) -> Guest {
-        let address = address(place, 0);
-        let (pace_ms, next_act) = (stretched(dice.between(5, 60)), dice.between(0, 500));
-        Guest {
-            place,
+impl SimClient {
+    pub fn new(index: u64, has_psk: bool, mut rng: SimRng) -> SimClient {
+        let address = address(index, 0);
+        let (pace_ms, next_action) = (scaled(rng.between(5, 60)), rng.between(0, 500));
+        SimClient {
+            index,
             address,
-            knows_secret,
+            has_psk,
             client: None,
-            has: None,
+            established_spi: None,
             damaged_at: None,
-            begun_at: 0,
-            next_act,
-            next_note: 0,
+            started_at: 0,
+            next_action,
+            next_probe: 0,
             pace_ms,
-            numbers: 0,
+            probes_sent: 0,
             leaving: false,
             rekeying: false,
             answered_at: 0,
             answers: 0,
             connects: 0,
             forfeited: 0,
-            dice,
+            rng,
         }
     }
 
@@ -122,66 +123,72 @@ impl Guest {
         self.client.as_ref().is_some_and(Client::is_up)
     }
 
-    /// The IKE SA that this guest must still have, and its replacements, by the gateway's SPIs.
-    pub fn must_have(&self) -> Vec<Spi> {
+    /// Returns the gateway's SPIs of the IKE SA that must still exist, and of its replacements.
+    pub fn required_spis(&self) -> Vec<Spi> {
         if self.leaving || self.damaged_at.is_some() { Vec::new() } else { self.spis().collect() }
     }
 
     fn spis(&self) -> impl Iterator<Item = Spi> {
         let all = self.client.iter().flat_map(|client| client.ike_keys()).map(|(_, gateway, _, _)| gateway);
-        all.skip_while(|spi| Some(*spi) != self.has)
+        all.skip_while(|spi| Some(*spi) != self.established_spi)
     }
 
-    fn is_damaged(&self, judge: &checker::Shared) -> bool {
-        self.spis().any(|spi| judge.lock().is_damaged(spi, self.address.ip()))
+    fn is_damaged(&self, checker: &checker::SharedChecker) -> bool {
+        self.spis().any(|spi| checker.lock().is_damaged(spi, self.address.ip()))
     }
 
     fn forget_connection(&mut self) {
         self.forfeited += u64::from(self.damaged_at.take().is_some() && !self.leaving);
-        (self.client, self.has, self.leaving, self.rekeying) = (None, None, false, false);
+        (self.client, self.established_spi, self.leaving, self.rekeying) = (None, None, false, false);
     }
 
-    pub fn step(&mut self, now: u64, settled: bool, judge: &checker::Shared, out: &mut Vec<ToGateway>) {
-        if self.is_damaged(judge) {
+    pub fn step(
+        &mut self,
+        now: u64,
+        settled: bool,
+        checker: &checker::SharedChecker,
+        out: &mut Vec<ToGateway>,
+    ) {
+        if self.is_damaged(checker) {
             self.damaged_at.get_or_insert(now);
         }
-        if self.damaged_at.is_some_and(|at| now >= at.max(self.answered_at) + stretched(DEAD_PEER_MS)) {
+        if self.damaged_at.is_some_and(|at| now >= at.max(self.answered_at) + scaled(DEAD_PEER_MS)) {
             self.forget_connection();
-            self.next_act = now;
+            self.next_action = now;
         }
-        if now >= self.next_act {
-            self.act(now, settled, judge, out);
+        if now >= self.next_action {
+            self.act(now, settled, checker, out);
         }
         let Some(client) = &mut self.client else { return };
         self.rekeying &= client.next_timeout().is_some();
         if client.next_timeout().is_some_and(|at| at.0 <= now) {
             let output = client.timeout(Millis(now), &mut OsRng);
-            self.absorb(now, output, judge, out);
+            self.handle_output(now, output, checker, out);
         }
-        if now >= self.next_note {
-            self.next_note = now + self.pace_ms;
-            self.write(out);
+        if now >= self.next_probe {
+            self.next_probe = now + self.pace_ms;
+            self.send_probe(out);
         }
     }
 
-    /// Connects, or does something with the connection.
-    fn act(&mut self, now: u64, settled: bool, judge: &checker::Shared, out: &mut Vec<ToGateway>) {
-        let (least, most) = STAY_MS;
-        self.next_act = if settled { now + 100 } else { now + stretched(self.dice.between(least, most)) };
+    /// Connects, or performs a random action on the connection.
+    fn act(&mut self, now: u64, settled: bool, checker: &checker::SharedChecker, out: &mut Vec<ToGateway>) {
+        let (min, max) = ACTION_INTERVAL_MS;
+        self.next_action = if settled { now + 100 } else { now + scaled(self.rng.between(min, max)) };
         let Some(client) = &mut self.client else {
-            let config = config(self.place, self.address, self.knows_secret);
+            let config = config(self.index, self.address, self.has_psk);
             let (mut client, output) = Client::new(config, Millis(now), &mut OsRng);
-            if is_mobile(self.place) {
+            if is_mobile(self.index) {
                 client.announce_mobike();
             }
-            (self.client, self.begun_at) = (Some(client), now);
-            self.next_act = now + stretched(BEGIN_ANEW_MS);
-            return self.absorb(now, output, judge, out);
+            (self.client, self.started_at) = (Some(client), now);
+            self.next_action = now + scaled(CONNECT_TIMEOUT_MS);
+            return self.handle_output(now, output, checker, out);
         };
         if !client.is_up() {
-            if now >= self.begun_at + stretched(BEGIN_ANEW_MS) {
+            if now >= self.started_at + scaled(CONNECT_TIMEOUT_MS) {
                 self.forget_connection();
-                self.next_act = now;
+                self.next_action = now;
             }
             return;
         }
@@ -189,42 +196,43 @@ impl Guest {
             return;
         }
         let child = client.children().last().map(|child| child.spi_in);
-        let chosen = self.dice.index(10);
+        let chosen = self.rng.index(10);
         if chosen == 7 {
-            self.address = address(self.place, self.dice.index(NETWORKS));
+            self.address = address(self.index, self.rng.index(NETWORKS));
         }
-        let order = match (chosen, child) {
-            (0..=2, Some(child)) => Order::RekeyChild(child),
-            (3..=4, _) => Order::RekeyIke,
-            (5, _) => Order::Liveness,
-            (6, _) => Order::Delete,
-            (7, _) if is_mobile(self.place) => Order::Move(self.address),
+        let command = match (chosen, child) {
+            (0..=2, Some(child)) => ClientCommand::RekeyChild(child),
+            (3..=4, _) => ClientCommand::RekeyIke,
+            (5, _) => ClientCommand::Liveness,
+            (6, _) => ClientCommand::Delete,
+            (7, _) if is_mobile(self.index) => ClientCommand::Move(self.address),
             _ => return,
         };
-        let (taken, output) = client.order(order, Millis(now), &mut OsRng);
-        self.rekeying |= taken && matches!(order, Order::RekeyChild(_) | Order::RekeyIke);
-        self.leaving |= taken && order == Order::Delete;
-        self.absorb(now, output, judge, out);
+        let (accepted, output) = client.command(command, Millis(now), &mut OsRng);
+        self.rekeying |=
+            accepted && matches!(command, ClientCommand::RekeyChild(_) | ClientCommand::RekeyIke);
+        self.leaving |= accepted && command == ClientCommand::Delete;
+        self.handle_output(now, output, checker, out);
     }
 
-    fn write(&mut self, out: &mut Vec<ToGateway>) {
+    fn send_probe(&mut self, out: &mut Vec<ToGateway>) {
         let Some(client) = self.client.as_mut().filter(|client| client.is_up()) else { return };
         let Some(&IpAddr::V4(from)) = client.addresses().first() else { return };
-        self.numbers += 1;
-        let note = Note { from, to: SERVER, guest: self.place, number: self.numbers };
+        self.probes_sent += 1;
+        let probe = Probe { from, to: SERVER, client: self.index, number: self.probes_sent };
         let mut packet = Vec::new();
-        if client.seal(&note.packet(), &mut packet) {
+        if client.seal(&probe.packet(), &mut packet) {
             out.push((NAT_T, packet));
         }
     }
 
-    /// A datagram from the service address.
+    /// Handles a datagram from the service address.
     pub fn receive(
         &mut self,
         now: u64,
         port: u16,
         mut octets: Vec<u8>,
-        judge: &checker::Shared,
+        checker: &checker::SharedChecker,
         out: &mut Vec<ToGateway>,
     ) {
         let Some(client) = &mut self.client else { return };
@@ -234,27 +242,34 @@ impl Guest {
                 let local = SocketAddr::new(self.address.ip(), port);
                 let message = Datagram::new(local, (SERVICE, port).into(), octets.split_off(at));
                 if let Ok(output) = client.handle(&message, Millis(now), &mut OsRng) {
-                    self.absorb(now, output, judge, out);
+                    self.handle_output(now, output, checker, out);
                 }
             }
             Class::Esp { .. } => {
                 let addresses = client.addresses().to_vec();
                 let Some(inner) = client.open(&mut octets, Millis(now)) else { return };
-                match Note::read(inner) {
-                    Some(note) if note.guest == self.place && addresses.contains(&note.to.into()) => {
+                match Probe::read(inner) {
+                    Some(probe) if probe.client == self.index && addresses.contains(&probe.to.into()) => {
                         (self.answered_at, self.answers) = (now, self.answers + 1);
-                        self.damaged_at = self.damaged_at.filter(|_| self.is_damaged(judge));
+                        self.damaged_at = self.damaged_at.filter(|_| self.is_damaged(checker));
                     }
-                    _ => judge
-                        .lock()
-                        .object(Invariant::I8, format!("client {} gets what is not its own", self.place)),
+                    _ => checker.lock().report(
+                        Invariant::I8,
+                        format!("client {} received another client's packet", self.index),
+                    ),
                 }
             }
             Class::Keepalive | Class::Drop(_) => {}
         }
     }
 
-    fn absorb(&mut self, now: u64, output: Output, judge: &checker::Shared, out: &mut Vec<ToGateway>) {
+    fn handle_output(
+        &mut self,
+        now: u64,
+        output: Output,
+        checker: &checker::SharedChecker,
+        out: &mut Vec<ToGateway>,
+    ) {
         for Datagram { local, octets, .. } in output.datagrams {
             match local.port() {
                 NAT_T => out.push((NAT_T, [&NON_ESP_MARKER[..], &octets].concat())),
@@ -262,46 +277,50 @@ impl Guest {
             }
         }
         for event in output.events {
-            let is_stale = self.has.is_some_and(|spi| judge.lock().is_stale(spi));
+            let is_stale = self.established_spi.is_some_and(|spi| checker.lock().is_stale(spi));
             match event {
                 Event::Up { gateway_spi, .. } => {
-                    (self.has, self.answered_at) = (Some(gateway_spi), now);
+                    (self.established_spi, self.answered_at) = (Some(gateway_spi), now);
                     self.connects += 1;
-                    if !self.knows_secret {
-                        judge.lock().object(Invariant::I11, format!("stranger {} is let in", self.place));
+                    if !self.has_psk {
+                        checker.lock().report(
+                            Invariant::I11,
+                            format!("client {} was admitted without the PSK", self.index),
+                        );
                     }
                 }
                 // The gateway rekeys a stale SA, and has the new one only when the response arrives.
                 Event::IkeRekeyed { .. } if !is_stale => {
                     let newest = self.client.as_ref().and_then(|client| client.ike_keys().last());
-                    self.has = newest.map(|(_, gateway, _, _)| gateway);
+                    self.established_spi = newest.map(|(_, gateway, _, _)| gateway);
                 }
                 Event::Down(end) => {
-                    if is_stale && self.rekeying && end == End::GatewayDeleted {
+                    if is_stale && self.rekeying && end == EndReason::GatewayDeleted {
                         self.damaged_at = Some(now);
                     }
-                    let expected = self.leaving || end == End::WeDeleted || self.has.is_none();
+                    let expected =
+                        self.leaving || end == EndReason::WeDeleted || self.established_spi.is_none();
                     if !expected && self.damaged_at.is_none() {
-                        judge.lock().object(
+                        checker.lock().report(
                             Invariant::I4,
-                            format!("client {} has lost its IKE SA: {end:?}", self.place),
+                            format!("client {} has lost its IKE SA: {end:?}", self.index),
                         );
                     }
                     self.forget_connection();
-                    self.next_act = now + self.dice.between(50, 1_000);
+                    self.next_action = now + self.rng.between(50, 1_000);
                 }
                 _ => {}
             }
         }
         // The gateway has rekeyed the IKE SA and deleted the old one.
-        if self.has.is_some() && self.spis().next().is_none() {
+        if self.established_spi.is_some() && self.spis().next().is_none() {
             let newest = self.client.as_ref().and_then(|client| client.ike_keys().last());
-            self.has = newest.map(|(_, gateway, _, _)| gateway).or(self.has);
+            self.established_spi = newest.map(|(_, gateway, _, _)| gateway).or(self.established_spi);
         }
     }
 }
 
-fn config(place: u64, address: SocketAddr, knows_secret: bool) -> Config {
+fn config(index: u64, address: SocketAddr, has_psk: bool) -> Config {
     let at = |ip: IpAddr, port| SocketAddr::new(ip, port);
     let protection = |cipher| Protection::new(cipher, None);
     let network = Network { address: Ipv4Addr::new(10, 10, 0, 0).into(), prefix: 24 };
@@ -310,9 +329,9 @@ fn config(place: u64, address: SocketAddr, knows_secret: bool) -> Config {
         gateway: (SERVICE, IKE).into(),
         local_nat_t: at(address.ip(), NAT_T),
         gateway_nat_t: (SERVICE, NAT_T).into(),
-        local_id: Identity::parse(&format!("guest-{place}@example.org")),
+        local_id: Identity::parse(&format!("guest-{index}@example.org")),
         gateway_id: None,
-        psk: Secret::from_slice(if knows_secret { SECRET } else { b"a guess that is not right" }),
+        psk: Secret::from_slice(if has_psk { SECRET } else { b"a guess that is not right" }),
         ppk: None,
         ike: protection(Cipher::AesGcm128)
             .map(|protection| IkeProposal::new(protection, Prf::HmacSha256, Group::Curve25519))
@@ -336,7 +355,7 @@ fn config(place: u64, address: SocketAddr, knows_secret: bool) -> Config {
 
 pub const SECRET: &[u8] = b"correct horse battery staple";
 
-/// What the gateway is told of its guests.
+/// The gateway configuration of the simulation.
 pub const GATEWAY_TOML: &str = r#"
 version = 1
 [pools.guests]

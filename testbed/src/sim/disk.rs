@@ -1,12 +1,12 @@
-//! The disk under a node's log: it forgets what was not flushed, all or in part.
+//! The simulated disk under a node's log. A crash loses some or all unflushed operations.
 //!
 //! ```text
-//!   append, vote, truncate, purge ─> queue ── a flush takes its time ──> on disk ─> done, in order
+//!   append, vote, truncate, purge ─> queue ── flush latency ──> on disk ─> completion, in order
 //!                                      │
-//!                      crash: some of it may be on disk, from the front on, the last append perhaps in part
+//!                      crash: a prefix of the queue may be on disk, the last append possibly torn
 //! ```
 //!
-//! An operation that was answered survives everything but a new disk and a restore.
+//! A completed operation survives everything except a disk replacement and a restore.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ipsec::mutants::Mutant;
 use raft::metrics::Timings;
 use raft::store::identity::{DataDir, Identity, Phase};
-use raft::store::seal::Vault;
-use raft::store::{Bounds, Done, Entry, LogEngine, LogId, LogStore, Obituary, StoreError, Vote};
+use raft::store::seal::Keyring;
+use raft::store::{Bounds, Completion, Entry, LogEngine, LogId, LogStore, StopReason, StoreError, Vote};
 
 use super::checker;
-use super::rng::Dice;
+use super::rng::SimRng;
 
-/// A log as a disk, or a process, has it.
+/// The contents of a log, on disk or as a process sees it.
 #[derive(Clone, Default)]
 pub struct Content {
     bounds: Bounds,
@@ -39,10 +39,10 @@ enum Op {
 
 struct Queued {
     op: Op,
-    done: Option<Done>,
+    done: Option<Completion>,
 }
 
-/// How fast a flush is, and whether it works.
+/// The disk's flush latency and failure state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Health {
     pub flush_ms: (u64, u64),
@@ -54,39 +54,39 @@ impl Health {
     pub const GOOD: Health = Health { flush_ms: (0, 2), broken: false };
 }
 
-struct Platter {
+struct DiskState {
     synced: Content,
-    /// What the process that runs sees.
+    /// The contents that the running process sees.
     seen: Content,
     queue: VecDeque<Queued>,
-    /// How many of the queue the flush under way has taken, and when it ends.
+    /// The number of queued operations in the current flush, and its end time.
     flushing: Option<(usize, u64)>,
     health: Health,
-    /// An operation has failed: the process must end.
+    /// An operation has failed, so the process must exit.
     failed: bool,
-    dice: Dice,
-    judge: checker::Shared,
+    rng: SimRng,
+    checker: checker::SharedChecker,
 }
 
-/// Outlives the processes of its machine.
+/// A simulated disk, which outlives the processes of its machine.
 #[derive(Clone)]
-pub struct Disk(Arc<Mutex<Platter>>);
+pub struct Disk(Arc<Mutex<DiskState>>);
 
 impl Disk {
-    pub fn new(dice: Dice, judge: checker::Shared) -> Disk {
-        Disk(Arc::new(Mutex::new(Platter {
+    pub fn new(rng: SimRng, checker: checker::SharedChecker) -> Disk {
+        Disk(Arc::new(Mutex::new(DiskState {
             synced: Content::default(),
             seen: Content::default(),
             queue: VecDeque::new(),
             flushing: None,
             health: Health::GOOD,
             failed: false,
-            dice,
-            judge,
+            rng,
+            checker,
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Platter> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -98,90 +98,90 @@ impl Disk {
         self.lock().health == Health::GOOD
     }
 
-    /// The bounds of what would survive a power cut.
+    /// Returns the bounds of the log that would survive a power cut.
     pub fn flushed(&self) -> Bounds {
         self.lock().synced.bounds
     }
 
-    /// A copy of what would survive a power cut.
+    /// Returns a copy of the log that would survive a power cut.
     pub fn image(&self) -> Content {
         self.lock().synced.clone()
     }
 
-    /// Replaces the log with `image`, while no process has it open.
-    pub fn put_back(&self, image: Content) {
-        let mut platter = self.lock();
-        (platter.synced, platter.seen) = (image.clone(), image);
-        platter.queue.clear();
-        platter.flushing = None;
+    /// Replaces the log with `image`. No process may have it open.
+    pub fn restore(&self, image: Content) {
+        let mut disk = self.lock();
+        (disk.synced, disk.seen) = (image.clone(), image);
+        disk.queue.clear();
+        disk.flushing = None;
     }
 
-    /// Whether the process has seen it fail.
+    /// Returns whether the process has seen an operation fail.
     pub fn has_failed(&self) -> bool {
         self.lock().failed
     }
 
-    /// The process, or the machine, is gone. What was not flushed is there in part.
+    /// Simulates a crash of the process or the machine. A random prefix of the unflushed operations survives.
     pub fn crash(&self) {
-        let mut platter = self.lock();
-        let queue = std::mem::take(&mut platter.queue);
-        let survive = platter.dice.index(queue.len() + 1);
+        let mut disk = self.lock();
+        let queue = std::mem::take(&mut disk.queue);
+        let survive = disk.rng.index(queue.len() + 1);
         for (place, queued) in queue.into_iter().enumerate().take(survive) {
             let torn = place + 1 == survive;
             match queued.op {
                 Op::Append(mut entries) if torn => {
-                    let whole = platter.dice.index(entries.len() + 1);
+                    let whole = disk.rng.index(entries.len() + 1);
                     entries.truncate(whole);
-                    platter.sync(Op::Append(entries));
+                    disk.sync(Op::Append(entries));
                 }
-                op => platter.sync(op),
+                op => disk.sync(op),
             }
         }
-        platter.flushing = None;
-        platter.failed = false;
-        // What the real log comes to under this mutant.
-        if Mutant::LostVote.lives() {
-            platter.synced.bounds.vote = None;
+        disk.flushing = None;
+        disk.failed = false;
+        // Mirror the real log's behaviour under this mutant.
+        if Mutant::LostVote.is_injected() {
+            disk.synced.bounds.vote = None;
         }
-        platter.seen = platter.synced.clone();
+        disk.seen = disk.synced.clone();
     }
 
-    /// Brings flushes to their end. In the context of the process's runtime.
-    pub fn turn(&self, now: u64) {
+    /// Completes the flush that is due and starts the next. Call it in the context of the process's runtime.
+    pub fn poll(&self, now: u64) {
         let done = {
-            let mut platter = self.lock();
-            let Some((taken, _)) = platter.flushing.filter(|(_, end)| *end <= now) else {
-                return platter.begin(now);
+            let mut disk = self.lock();
+            let Some((taken, _)) = disk.flushing.filter(|(_, end)| *end <= now) else {
+                return disk.start_flush(now);
             };
-            platter.flushing = None;
-            if platter.health.broken {
-                platter.failed = true;
+            disk.flushing = None;
+            if disk.health.broken {
+                disk.failed = true;
                 return;
             }
             let mut done = Vec::new();
-            for Queued { op, done: told } in platter.queue.drain(..taken).collect::<Vec<_>>() {
-                platter.sync(op);
-                done.extend(told);
+            for Queued { op, done: callback } in disk.queue.drain(..taken).collect::<Vec<_>>() {
+                disk.sync(op);
+                done.extend(callback);
             }
-            platter.begin(now);
+            disk.start_flush(now);
             done
         };
         done.into_iter().for_each(|done| done(Ok(())));
     }
 }
 
-impl Platter {
+impl DiskState {
     fn sync(&mut self, op: Op) {
         if let Op::Append(entries) = &op {
-            self.judge.lock().flushed(entries);
+            self.checker.lock().on_flush(entries);
         }
         self.synced.run(op);
     }
 
-    fn begin(&mut self, now: u64) {
+    fn start_flush(&mut self, now: u64) {
         if self.flushing.is_none() && !self.failed && !self.queue.is_empty() {
-            let (least, most) = self.health.flush_ms;
-            self.flushing = Some((self.queue.len(), now + self.dice.between(least, most)));
+            let (min, max) = self.health.flush_ms;
+            self.flushing = Some((self.queue.len(), now + self.rng.between(min, max)));
         }
     }
 }
@@ -211,10 +211,10 @@ impl Content {
 }
 
 impl Disk {
-    fn enqueue(&self, op: Op, done: Option<Done>) {
-        let mut platter = self.lock();
-        platter.seen.run(op.clone());
-        platter.queue.push_back(Queued { op, done });
+    fn enqueue(&self, op: Op, done: Option<Completion>) {
+        let mut disk = self.lock();
+        disk.seen.run(op.clone());
+        disk.queue.push_back(Queued { op, done });
     }
 }
 
@@ -227,38 +227,38 @@ impl LogStore for Disk {
         Ok(self.lock().seen.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
-    fn append(&self, entries: Vec<Entry>, done: Done) {
-        // As the real log does, for which this one stands.
-        if Mutant::EarlyFlush.lives() {
+    fn append(&self, entries: Vec<Entry>, done: Completion) {
+        // Mirror the real log's behaviour under this mutant.
+        if Mutant::EarlyFlush.is_injected() {
             self.enqueue(Op::Append(entries), None);
             return done(Ok(()));
         }
         self.enqueue(Op::Append(entries), Some(done));
     }
 
-    fn save_vote(&self, vote: Vote, done: Done) {
+    fn save_vote(&self, vote: Vote, done: Completion) {
         self.enqueue(Op::Vote(vote), Some(done));
     }
 
     fn save_committed(&self, committed: Option<LogId>) {
         self.enqueue(Op::Committed(committed), None);
-        let platter = self.lock();
-        platter.judge.lock().committed(committed, platter.seen.bounds.purged, &platter.seen.entries);
+        let disk = self.lock();
+        disk.checker.lock().on_commit(committed, disk.seen.bounds.purged, &disk.seen.entries);
     }
 
-    fn truncate(&self, after: Option<LogId>, done: Done) {
+    fn truncate(&self, after: Option<LogId>, done: Completion) {
         self.enqueue(Op::Truncate(after), Some(done));
     }
 
-    fn purge(&self, upto: LogId, done: Done) {
+    fn purge(&self, upto: LogId, done: Completion) {
         self.enqueue(Op::Purge(upto), Some(done));
     }
 
-    fn obituary(&self) -> Obituary {
-        Obituary::default()
+    fn stop_reason(&self) -> StopReason {
+        StopReason::default()
     }
 
-    fn disk_octets(&self) -> Option<u64> {
+    fn disk_bytes(&self) -> Option<u64> {
         None
     }
 }
@@ -268,15 +268,15 @@ impl LogEngine for Disk {
         &self,
         dir: &DataDir,
         identity: &Identity,
-        _: Arc<Vault>,
+        _: Arc<Keyring>,
         _: Arc<Timings>,
     ) -> Result<Arc<dyn LogStore>, StoreError> {
-        // A real log lies in this folder, and goes with it: when its node leaves, or when its disk is lost.
+        // A real log lives in this directory, and is deleted with it when the node leaves or loses its disk.
         let folder = dir.file("log");
         if !folder.exists() {
-            assert_ne!(identity.phase, Phase::Member, "a log does not go alone");
-            std::fs::create_dir(&folder).expect("there is room for a directory");
-            self.put_back(Content::default());
+            assert_ne!(identity.phase, Phase::Member, "a member's log directory is missing");
+            std::fs::create_dir(&folder).expect("create the log directory");
+            self.restore(Content::default());
         }
         Ok(Arc::new(self.clone()))
     }

@@ -1,205 +1,211 @@
-//! The life of a process on a machine: what `node::daemon` does with what it has opened.
+//! The lifecycle of a simulated process, which mirrors `node::daemon`.
 //!
 //! ```text
-//!   log ─┬─ a member ──────────────────────────┬─> seat ──> at work ──> member
-//!        └─ vacant ── founds, or is taken in ──┘     └── leave ──> log closed, directory cleared ──> begun anew
+//!   log ─┬─ member ─────────────────────────────────┬─> seat ──> started ──> member
+//!        └─ uninitialized ── bootstraps or joins ───┘     └── leave ──> log closed, directory cleared ──> restart
 //! ```
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use node::cluster::rpc::Asks;
-use node::cluster::time::Calendar;
+use node::cluster::rpc::Rpc;
+use node::cluster::time::ClusterClock;
 use node::config::active::CurrentGateway;
-use node::daemon::commands::leave::Seat;
-use node::daemon::failover::Wires;
+use node::daemon::commands::leave::LeaveContext;
+use node::daemon::failover::FailoverConfig;
 use node::daemon::member;
 use node::daemon::tasks::stats;
 use node::datapath;
-use node::failover::monitor::Lookout;
-use node::failover::replay_checkpoint::Marks;
+use node::failover::monitor::PeerMonitor;
+use node::failover::replay_checkpoint::ReplayCheckpoints;
 use node::io::clock::{Clock, SystemClock};
 use node::observe::Observe;
-use node::radius::Servers;
-use node::segment::migration::Luggage;
-use node::segment::supervisor::Routes;
-use node::segment::view::Promised;
-use node::segment::{Shared, dispatch};
-use node::steering::filter_handle::Opener;
-use raft::join::Door;
+use node::radius::RadiusClient;
+use node::segment::migration::MigrationStore;
+use node::segment::supervisor::Mailboxes;
+use node::segment::view::AddressReservations;
+use node::segment::{NodeContext, dispatch};
+use node::steering::filter_handle::FilterHandle;
+use raft::join::JoinServer;
 use raft::state::NewMember;
 use raft::{Cluster, Fatal, Opened, Options};
 use tokio::sync::watch;
 
 use super::disk::Disk;
 use super::lobby::Lobby;
-use super::profile::stretched;
+use super::profile::scaled;
 
-/// How long `pontoon leave` may take, and how long it is until a person gives it again.
-const LEAVES_WITHIN_MS: u64 = 10_000;
-const SAID_AGAIN: Duration = Duration::from_millis(300);
+/// Timeout of `pontoon leave`. `LEAVE_RETRY_DELAY` is the pause before the administrator repeats it.
+const LEAVE_TIMEOUT_MS: u64 = 10_000;
+const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// As the daemon: how long a log may take to be closed.
-const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for closing the log, as in the daemon.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a process is born with.
-pub struct Birth {
-    pub founds: bool,
+/// The inputs of a new process.
+pub struct ProcessConfig {
+    pub bootstrap: bool,
     pub options: Options,
     pub me: NewMember,
     pub disk: Disk,
     pub lobby: Lobby,
-    pub asks: Asks,
-    pub worker: datapath::Handle,
-    pub wires: Wires,
+    pub rpc: Rpc,
+    pub worker: datapath::DatapathHandle,
+    pub wires: FailoverConfig,
     pub stop: watch::Receiver<bool>,
     pub progress: Progress,
 }
 
-/// What a task leaves for the machine.
+/// A value that a task hands to its machine.
 type Slot<T> = Arc<Mutex<Option<T>>>;
 
-/// How far a process has come.
+/// The start-up and exit state of a process.
 #[derive(Clone, Default)]
 pub struct Progress {
-    seat: Slot<Seat>,
+    seat: Slot<LeaveContext>,
     member: Slot<Member>,
-    leaves: Arc<AtomicBool>,
-    end: Slot<End>,
+    leaving: Arc<AtomicBool>,
+    end: Slot<ExitReason>,
 }
 
-/// A node that is a member, and at work.
+/// A started cluster member.
 #[derive(Clone)]
 pub struct Member {
     pub cluster: Cluster,
-    pub routes: Routes,
+    pub mailboxes: Mailboxes,
     pub observe: Observe,
-    /// Takes newcomers in.
-    pub door: Door,
+    /// Handles join requests.
+    pub join_server: JoinServer,
 }
 
-/// Why a process that nobody has killed is at its end.
+/// The reason why a process exits on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// Out of its cluster, with nothing left of it: it becomes a process without a past.
+pub enum ExitReason {
+    /// It has left its cluster and cleared its data, and restarts uninitialized.
     Left,
-    /// It cannot go on. What supervises it starts it again.
+    /// It has failed, and its supervisor restarts it.
     Failed,
     /// It has asked for a new process after a discontinuity.
     Restart,
 }
 
 impl Progress {
-    /// The node here, once it is at work.
+    /// Returns the node, once it has started.
     pub fn member(&self) -> Option<Member> {
-        take_a_look(&self.member)
+        get(&self.member)
     }
 
-    pub fn end(&self) -> Option<End> {
-        take_a_look(&self.end)
+    pub fn end(&self) -> Option<ExitReason> {
+        get(&self.end)
     }
 
-    /// `pontoon leave`, again and again until it is done. `None` while there is nothing to leave, or it is being done.
+    /// Returns a task that repeats `pontoon leave` until it succeeds, or `None` if the node is not a member or already
+    /// leaving.
     pub fn leave(&self, stop: watch::Sender<bool>) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let seat = take_a_look(&self.seat)?;
-        if self.leaves.swap(true, Ordering::Relaxed) {
+        let seat = get(&self.seat)?;
+        if self.leaving.swap(true, Ordering::Relaxed) {
             return None;
         }
         let end = self.end.clone();
         Some(async move {
-            while seat.leave(Duration::from_millis(stretched(LEAVES_WITHIN_MS)), &[]).await.is_err() {
-                tokio::time::sleep(SAID_AGAIN).await;
+            while seat.leave(Duration::from_millis(scaled(LEAVE_TIMEOUT_MS)), &[]).await.is_err() {
+                tokio::time::sleep(LEAVE_RETRY_DELAY).await;
             }
-            // Whoever asked is answered: the daemon ends, and leaves nothing behind.
+            // After responding to the command, the daemon exits and clears its data.
             stop.send_replace(true);
-            // Late or not: it is not needed any more.
-            let _ = tokio::time::timeout(CLOSED_WITHIN, seat.cluster.shutdown()).await;
-            seat.cluster.forget().expect("a directory can be cleared");
-            put(&end, End::Left);
+            // Ignore a timeout: the log is no longer needed.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, seat.cluster.shutdown()).await;
+            seat.cluster.erase().expect("clear the data directory");
+            put(&end, ExitReason::Left);
         })
     }
 }
 
-/// As `node::daemon`: opens the log, becomes a member, and starts what a member consists of.
-pub async fn live(birth: Birth, reports: datapath::Reports) {
-    let Birth { founds, options, me, disk, lobby, asks, worker, wires, stop, progress } = birth;
+/// Opens the log, becomes a member, and starts the member's tasks, as `node::daemon` does.
+pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
+    let ProcessConfig { bootstrap, options, me, disk, lobby, rpc, worker, wires, stop, progress } = config;
     let data_dir = options.data_dir.clone();
     let mark_dir = options.mark_dir.clone().expect("each machine keeps a high-water mark");
-    let opened = Cluster::open_on(options, Arc::new(disk)).await.expect("the directory is whole");
+    let opened = Cluster::open_on(options, Arc::new(disk)).await.expect("the data directory is intact");
     let cluster = match opened {
         Opened::Member(cluster) => cluster,
-        Opened::Vacant(vacant) if founds => {
-            let founded = vacant.init("sim", me.clone(), SystemClock.utc()).await;
-            let cluster = founded.expect("nothing fails so early");
+        Opened::Uninitialized(uninitialized) if bootstrap => {
+            let initialized = uninitialized.init("sim", me.clone(), SystemClock.utc()).await;
+            let cluster = initialized.expect("no fault is injected during bootstrap");
             lobby.open(&cluster).await;
             cluster
         }
-        Opened::Vacant(vacant) => {
-            Marks::remove(&data_dir);
-            lobby.join(vacant, &me).await
+        Opened::Uninitialized(uninitialized) => {
+            ReplayCheckpoints::remove(&data_dir);
+            lobby.join(uninitialized, &me).await
         }
     };
     tokio::spawn(restart_on_request(cluster.clone(), progress.end.clone()));
-    let (routes, observe, gateway) = (Routes::default(), Observe::new(), CurrentGateway::default());
-    let calendar = Calendar::default();
-    let shared = Shared {
+    let (mailboxes, observe, gateway) = (Mailboxes::default(), Observe::new(), CurrentGateway::default());
+    let clock = ClusterClock::default();
+    let context = NodeContext {
         cluster: cluster.clone(),
         gateway: gateway.clone(),
         worker: worker.clone(),
         observe: observe.clone(),
-        promised: Promised::default(),
-        marks: Marks::open(&data_dir).with_copy_in(&mark_dir, cluster.identity().cluster, cluster.node()),
-        luggage: Luggage::default(),
-        asks: asks.clone(),
-        lookout: Lookout::new(wires.timing.suspect_ms, wires.timing.probe_ms),
-        calendar: calendar.clone(),
-        radius: Servers::new(observe.clone()),
+        reservations: AddressReservations::default(),
+        checkpoints: ReplayCheckpoints::open(&data_dir).with_copy_in(
+            &mark_dir,
+            cluster.identity().cluster,
+            cluster.node(),
+        ),
+        migration_store: MigrationStore::default(),
+        rpc: rpc.clone(),
+        monitor: PeerMonitor::new(wires.timing.suspect_ms, wires.timing.probe_ms),
+        cluster_clock: clock.clone(),
+        radius: RadiusClient::new(observe.clone()),
     };
-    asks.is(cluster.node());
-    let Shared { cluster: own, worker: datapath, gateway: active, lookout: monitor, .. } = shared.clone();
-    stats::answer(&asks, own, datapath, active, monitor, routes.clone());
-    tokio::spawn(dispatch::run(reports, routes.clone(), observe.clone()));
+    rpc.set_node_id(cluster.node());
+    let NodeContext { cluster: own, worker: datapath, gateway: active, monitor: monitor, .. } =
+        context.clone();
+    stats::register_handler(&rpc, own, datapath, active, monitor, mailboxes.clone());
+    tokio::spawn(dispatch::run(reports, mailboxes.clone(), observe.clone()));
     tokio::spawn(route(gateway.clone()));
-    // Also who does not get to work can leave.
+    // A node that fails to start must still be able to leave.
     let (name, peers) = (me.name.clone(), wires.links.peers());
     put(
         &progress.seat,
-        Seat {
+        LeaveContext {
             name,
             cluster: cluster.clone(),
             gateway,
             worker,
-            asks,
+            rpc,
             peers: peers.clone(),
             replication: Default::default(),
         },
     );
-    match member::start(shared, me, routes.clone(), Opener::new().0, wires, stop.clone()).await {
+    match member::start(context, me, mailboxes.clone(), FilterHandle::new().0, wires, stop.clone()).await {
         Ok(_) => {
             let weak = cluster.downgrade();
-            let door = Door::new(peers, move || weak.upgrade(), move || calendar.utc());
-            put(&progress.member, Member { cluster, routes, observe, door });
+            let join_server = JoinServer::new(peers, move || weak.upgrade(), move || clock.utc());
+            put(&progress.member, Member { cluster, mailboxes, observe, join_server });
         }
-        // The log was closed under it.
+        // The log was closed during start-up.
         Err(_) if *stop.borrow() => {}
-        Err(_) => put(&progress.end, End::Failed),
+        Err(_) => put(&progress.end, ExitReason::Failed),
     }
 }
 
-/// The machine notices a failed disk itself, and `leave` closes the log on purpose.
-async fn restart_on_request(cluster: Cluster, end: Slot<End>) {
+/// Exits when Raft requests a restart. The machine detects a failed disk itself, and `leave` closes the log on purpose.
+async fn restart_on_request(cluster: Cluster, end: Slot<ExitReason>) {
     if let Fatal::Restart(reason) = cluster.fatal().await {
         tracing::warn!(reason, "restarting");
-        put(&end, End::Restart);
+        put(&end, ExitReason::Restart);
     }
 }
 
-/// Steering's part: what the configuration names is routed at once.
+/// Stands in for steering: enforces each new configuration immediately.
 async fn route(gateway: CurrentGateway) {
     loop {
-        gateway.agreed().await;
-        if let Some(next) = gateway.next() {
+        gateway.wait_for_pending().await;
+        if let Some(next) = gateway.pending() {
             gateway.enforce(next);
         }
     }
@@ -209,6 +215,6 @@ fn put<T>(slot: &Slot<T>, value: T) {
     *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
 }
 
-fn take_a_look<T: Clone>(slot: &Slot<T>) -> Option<T> {
+fn get<T: Clone>(slot: &Slot<T>) -> Option<T> {
     slot.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }

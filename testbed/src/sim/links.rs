@@ -1,86 +1,91 @@
-//! The links of one process: `raft::transport` and the questions of nodes, on the simulated network.
+//! The links of one process: `raft::transport` and node-to-node RPC on the simulated network.
 //!
-//! Plain values travel instead of octets; what the formats do with them has tests of its own. A call ends with its answer,
-//! with its connection, or with the caller's patience, as with the real ones.
+//! Values are passed without encoding; the wire formats have their own tests. As with real links, a call ends with its
+//! response, the loss of its connection, or its timeout.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use node::cluster::rpc::Carry;
+use node::cluster::rpc::RpcTransport;
 use node::daemon::failover;
 use raft::pki::{Credentials, PkiError, Subject};
 use raft::state::NodeId;
 use raft::store::snapshot::SnapshotFile;
 use raft::store::{Peer, Vote};
 use raft::transport::{
-    AskHandler, Attachment, BoxFuture, Lane, Link, LinkError, LinkState, Links, PeerLink, Peers, Reply,
+    Attachment, BoxFuture, Lane, Link, LinkError, LinkState, Links, PeerLink, PeerRpcHandler, Peers, Reply,
     Request, Session,
 };
 use tokio::sync::{oneshot, watch};
 
-use super::network::{Host, Parcel, Shared};
+use super::network::{Delivery, Host, SharedNetwork};
 
-/// What is asked of another node.
-pub enum Question {
+/// A request to another node.
+pub enum SimRequest {
     Raft(Request),
     Snapshot(Vote, SnapshotFile),
     Node(Vec<u8>),
 }
 
-/// `Err`: it was refused there, with the reason.
-pub enum Answer {
+/// The response to a request. `Err` holds the reason for a refusal.
+pub enum SimResponse {
     Raft(Result<Reply, String>),
     Snapshot(Result<Vote, String>),
     Node(Vec<u8>),
 }
 
 #[derive(Clone)]
-pub struct Lines(Arc<Inner>);
+pub struct SimLinks(Arc<Inner>);
 
 struct Inner {
     here: Host,
-    network: Shared,
+    network: SharedNetwork,
     calls: Mutex<Calls>,
     peers: watch::Sender<Peers>,
-    /// What this process shows to others.
+    /// The identity that this process presents to others.
     subject: OnceLock<Subject>,
     attachment: Mutex<Option<Attachment>>,
-    asks: OnceLock<AskHandler>,
+    rpc_handler: OnceLock<PeerRpcHandler>,
 }
 
 #[derive(Default)]
 struct Calls {
     last: u64,
-    waiting: BTreeMap<u64, (Host, oneshot::Sender<Answer>)>,
+    waiting: BTreeMap<u64, (Host, oneshot::Sender<SimResponse>)>,
 }
 
-struct Wire {
-    lines: Lines,
+struct SimLink {
+    links: SimLinks,
     to: Host,
 }
 
-impl Lines {
-    /// `process` tells the calls of this process from those of the one before it.
-    pub fn new(here: Host, process: u64, network: Shared) -> Lines {
+impl SimLinks {
+    /// Creates the links. `process` keeps its call IDs distinct from those of the previous process.
+    pub fn new(here: Host, process: u64, network: SharedNetwork) -> SimLinks {
         let calls = Mutex::new(Calls { last: process << 32, waiting: BTreeMap::new() });
         let (peers, subject) = (watch::Sender::default(), OnceLock::new());
-        let (attachment, asks) = (Mutex::default(), OnceLock::new());
-        Lines(Arc::new(Inner { here, network, calls, peers, subject, attachment, asks }))
+        let (attachment, rpc_handler) = (Mutex::default(), OnceLock::new());
+        SimLinks(Arc::new(Inner { here, network, calls, peers, subject, attachment, rpc_handler }))
     }
 
-    /// Who answers what nodes ask each other.
-    pub fn on_ask(&self, handler: AskHandler) {
+    /// Sets the handler for node-to-node RPCs.
+    pub fn set_rpc_handler(&self, handler: PeerRpcHandler) {
         // Set once, right after the start.
-        let _ = self.0.asks.set(handler);
+        let _ = self.0.rpc_handler.set(handler);
     }
 
     fn calls(&self) -> MutexGuard<'_, Calls> {
         self.0.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn ask(&self, to: Host, question: Question, within: Duration) -> Result<Answer, LinkError> {
+    async fn send_request(
+        &self,
+        to: Host,
+        request: SimRequest,
+        timeout: Duration,
+    ) -> Result<SimResponse, LinkError> {
         let answer = {
             let mut network = self.0.network.lock();
             let node = network.nodes[self.0.here].filter(|_| network.is_up(self.0.here, to));
@@ -90,63 +95,63 @@ impl Lines {
             calls.last += 1;
             let (from, call) = (self.0.here, calls.last);
             calls.waiting.insert(call, (to, sender));
-            network.message(from, to, to, Parcel::Question { from, node, call, question });
+            network.message(from, to, to, Delivery::Request { from, node, call, request });
             answer
         };
-        match tokio::time::timeout(within, answer).await {
+        match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(LinkError::Failed("the connection has ended".into())),
+            Ok(Err(_)) => Err(LinkError::Failed("connection closed".into())),
             Err(_) => Err(LinkError::TimedOut),
         }
     }
 
-    /// A question has come in. In the context of this process's runtime.
-    pub fn asked(&self, from: Host, node: NodeId, call: u64, question: Question) {
-        let lines = self.clone();
+    /// Handles an incoming request. Call it in the context of this process's runtime.
+    pub fn on_request(&self, from: Host, node: NodeId, call: u64, question: SimRequest) {
+        let links = self.clone();
         let cluster = self.attachment().as_ref().and_then(|attachment| attachment.cluster.upgrade());
         tokio::spawn(async move {
-            let none = || "this node is no member".to_owned();
-            let answer = match question {
-                Question::Raft(request) => Answer::Raft(match cluster {
+            let none = || "this node is not a member".to_owned();
+            let response = match question {
+                SimRequest::Raft(request) => SimResponse::Raft(match cluster {
                     Some(cluster) => cluster.serve(request).await,
                     None => Err(none()),
                 }),
-                Question::Snapshot(vote, file) => Answer::Snapshot(match cluster {
+                SimRequest::Snapshot(vote, file) => SimResponse::Snapshot(match cluster {
                     Some(cluster) => cluster.install_snapshot(vote, file).await,
                     None => Err(none()),
                 }),
-                Question::Node(octets) => {
+                SimRequest::Node(octets) => {
                     drop(cluster);
-                    let asks = lines.0.asks.get().cloned();
-                    let Some(asks) = asks else { return };
-                    Answer::Node(asks(node, octets).await)
+                    let rpc_handler = links.0.rpc_handler.get().cloned();
+                    let Some(rpc_handler) = rpc_handler else { return };
+                    SimResponse::Node(rpc_handler(node, octets).await)
                 }
             };
-            let here = lines.0.here;
-            lines.0.network.lock().message(from, here, from, Parcel::Answer { call, answer });
+            let here = links.0.here;
+            links.0.network.lock().message(from, here, from, Delivery::Response { call, response });
         });
     }
 
-    pub fn answered(&self, call: u64, answer: Answer) {
+    pub fn on_response(&self, call: u64, answer: SimResponse) {
         if let Some((_, waiting)) = self.calls().waiting.remove(&call) {
-            // Who has lost patience needs no answer.
+            // The caller may have timed out.
             let _ = waiting.send(answer);
         }
     }
 
-    /// A connection has begun or ended, and with it all that waits for an answer on it. Where a node has taken the place
-    /// of a dead one, two are looked for at one address, and one of them answers.
-    pub fn changed(&self, to: Host, state: LinkState, why: Option<Arc<str>>) {
+    /// Handles a connection state change, and fails pending calls if the connection is down. After a node has replaced
+    /// a dead one, two peers share an address and only one of them is up.
+    pub fn on_state_change(&self, to: Host, state: LinkState, why: Option<Arc<str>>) {
         if state != LinkState::Up {
             self.calls().waiting.retain(|_, (host, _)| *host != to);
         }
-        let (answers, address) = {
+        let (responding_node, address) = {
             let network = self.0.network.lock();
             (network.nodes[to], network.addresses[to].to_string())
         };
         self.0.peers.send_modify(|peers| {
             for (node, link) in Arc::make_mut(peers).iter_mut().filter(|(_, link)| link.address == address) {
-                let is_another = state == LinkState::Up && answers != Some(*node);
+                let is_another = state == LinkState::Up && responding_node != Some(*node);
                 let state = if is_another { LinkState::Down } else { state };
                 if link.state != state {
                     (link.state, link.since) = (state, Instant::now());
@@ -156,21 +161,21 @@ impl Lines {
         });
     }
 
-    /// Who has become a member is looked for from now on, and who is none any more is not.
-    pub fn follow_roll(&self) {
+    /// Updates the peer list after a membership change.
+    pub fn sync_membership(&self) {
         let mut attachment = self.attachment();
-        let Some(Attachment { node: me, roll, .. }) = attachment.as_mut() else { return };
-        if !roll.has_changed().unwrap_or(false) {
+        let Some(Attachment { node: me, membership, .. }) = attachment.as_mut() else { return };
+        if !membership.has_changed().unwrap_or(false) {
             return;
         }
-        let (me, roll) = (*me, roll.borrow_and_update().clone());
+        let (me, membership) = (*me, membership.borrow_and_update().clone());
         self.0.peers.send_modify(|peers| {
             let peers = Arc::make_mut(peers);
-            peers.retain(|node, _| roll.contains_key(node));
-            for (node, peer) in roll.iter().filter(|(node, _)| **node != me) {
-                if let Entry::Vacant(place) = peers.entry(*node) {
+            peers.retain(|node, _| membership.contains_key(node));
+            for (node, peer) in membership.iter().filter(|(node, _)| **node != me) {
+                if let Entry::Vacant(slot) = peers.entry(*node) {
                     let (state, since) = (LinkState::Down, Instant::now());
-                    place.insert(PeerLink { state, since, address: peer.address.clone(), why: None });
+                    slot.insert(PeerLink { state, since, address: peer.address.clone(), why: None });
                 }
             }
         });
@@ -181,24 +186,24 @@ impl Lines {
     }
 }
 
-impl Links for Lines {
+impl Links for SimLinks {
     fn link(&self, node: NodeId, peer: &Peer, _: Lane) -> Option<Arc<dyn Link>> {
         let network = self.0.network.lock();
         let to = network.host_at(&peer.address)?;
-        let is_there = network.nodes[to] == Some(node) && network.is_up(self.0.here, to);
-        is_there.then(|| Arc::new(Wire { lines: self.clone(), to }) as Arc<dyn Link>)
+        let is_connected = network.nodes[to] == Some(node) && network.is_up(self.0.here, to);
+        is_connected.then(|| Arc::new(SimLink { links: self.clone(), to }) as Arc<dyn Link>)
     }
 
-    fn identify(&self, credentials: &Credentials) -> Result<(), PkiError> {
-        // Once a process: who has left begins anew.
+    fn set_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
+        // Set once per process: a node that has left restarts.
         let _ = self.0.subject.set(credentials.subject()?);
         Ok(())
     }
 
     fn attach(&self, mut attachment: Attachment) {
-        let subject = *self.0.subject.get().expect("a member has shown what it is");
+        let subject = *self.0.subject.get().expect("`identify` is called before `attach`");
         self.0.network.lock().attach(self.0.here, subject, attachment.clone());
-        attachment.roll.mark_changed();
+        attachment.membership.mark_changed();
         *self.attachment() = Some(attachment);
     }
 
@@ -208,46 +213,46 @@ impl Links for Lines {
     }
 }
 
-impl Link for Wire {
-    fn call(&self, request: Request, within: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
+impl Link for SimLink {
+    fn call(&self, request: Request, timeout: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
         Box::pin(async move {
-            match self.lines.ask(self.to, Question::Raft(request), within).await? {
-                Answer::Raft(reply) => reply.map_err(LinkError::Failed),
-                _ => Err(LinkError::Failed("the answer is to another question".into())),
+            match self.links.send_request(self.to, SimRequest::Raft(request), timeout).await? {
+                SimResponse::Raft(reply) => reply.map_err(LinkError::Failed),
+                _ => Err(LinkError::Failed("unexpected response type".into())),
             }
         })
     }
 
     fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile) -> BoxFuture<'_, Result<Vote, LinkError>> {
         Box::pin(async move {
-            let within = Duration::from_secs(60);
-            match self.lines.ask(self.to, Question::Snapshot(vote, snapshot), within).await? {
-                Answer::Snapshot(vote) => vote.map_err(LinkError::Failed),
-                _ => Err(LinkError::Failed("the answer is to another question".into())),
+            let timeout = Duration::from_secs(60);
+            match self.links.send_request(self.to, SimRequest::Snapshot(vote, snapshot), timeout).await? {
+                SimResponse::Snapshot(vote) => vote.map_err(LinkError::Failed),
+                _ => Err(LinkError::Failed("unexpected response type".into())),
             }
         })
     }
 }
 
-impl Carry for Lines {
-    fn carry(
+impl RpcTransport for SimLinks {
+    fn send(
         &self,
         to: NodeId,
         question: Vec<u8>,
-        within: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
         Box::pin(async move {
             let host = self.0.network.lock().nodes.iter().position(|node| *node == Some(to));
             let unknown = || LinkError::Unreachable(format!("no link to node {to}"));
-            match self.ask(host.ok_or_else(unknown)?, Question::Node(question), within).await? {
-                Answer::Node(octets) => Ok(octets),
-                _ => Err(LinkError::Failed("the answer is to another question".into())),
+            match self.send_request(host.ok_or_else(unknown)?, SimRequest::Node(question), timeout).await? {
+                SimResponse::Node(octets) => Ok(octets),
+                _ => Err(LinkError::Failed("unexpected response type".into())),
             }
         })
     }
 }
 
-impl failover::Lines for Lines {
+impl failover::PeerLinks for SimLinks {
     fn peers(&self) -> watch::Receiver<Peers> {
         self.0.peers.subscribe()
     }

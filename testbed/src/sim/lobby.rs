@@ -1,79 +1,79 @@
-//! How a machine gets into the cluster: an administrator has made a token, and says `pontoon join` there.
+//! Simulates how a machine joins: an administrator has created a token, and runs `pontoon join` there.
 //!
 //! ```text
-//!   newcomer ── raft::join::ask_over ──> visitor ──> raft::join::Door of any member ──> log
+//!   new node ── join client ──> in-memory connection ──> join server of any member ──> log
 //! ```
 //!
-//! Both ends are the real ones. What is between them is not: no TLS, which has tests of its own, and no broken network.
+//! Both ends are the real code. The connection is simulated, without TLS (which has its own tests) or network faults.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use node::daemon::commands::membership::{ANSWER_WITHIN, ASK_AGAIN, TOKEN_TTL_MAX};
+use node::daemon::commands::membership::{JOIN_REQUEST_TIMEOUT, JOIN_RETRY_INTERVAL, TOKEN_TTL_MAX};
 use node::io::clock::{Clock, SystemClock};
-use raft::join::{Applicant, JoinToken, ask_over};
+use raft::join::{Applicant, JoinToken, request_admission_over};
 use raft::state::{Command, CreateToken, NewMember, Suffrage};
-use raft::{Admission, Cluster, Vacant};
+use raft::{Admission, Cluster, Uninitialized};
 use tokio::io::DuplexStream;
 
-/// More than any run needs.
+/// The token's use limit, more than any run needs.
 const USES: u32 = 10_000;
 
-/// Octets that may be on their way to one end.
-const ROOM: usize = 64 * 1024;
+/// Buffer size of a connection in each direction, in bytes.
+const BUFFER_BYTES: usize = 64 * 1024;
 
-/// The newcomer's connection, and its address.
-pub type Visitor = (DuplexStream, SocketAddr);
+/// The server end of a joining node's connection, and the node's address.
+pub type PendingJoin = (DuplexStream, SocketAddr);
 
 #[derive(Clone, Default)]
-pub struct Lobby(Arc<Mutex<Room>>);
+pub struct Lobby(Arc<Mutex<LobbyState>>);
 
 #[derive(Default)]
-struct Room {
+struct LobbyState {
     token: Option<JoinToken>,
-    visitors: VecDeque<Visitor>,
+    pending: VecDeque<PendingJoin>,
 }
 
 impl Lobby {
-    fn lock(&self) -> MutexGuard<'_, Room> {
+    fn lock(&self) -> MutexGuard<'_, LobbyState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the token. On the founder.
+    /// Creates the join token. Call it on the bootstrapping node.
     pub async fn open(&self, cluster: &Cluster) {
-        let token = JoinToken::generate(cluster.authority());
+        let token = JoinToken::generate(cluster.ca_fingerprint());
         let (id, proof, at) = (token.id, token.proof(), SystemClock.utc());
         let expires_at = at.after(TOKEN_TTL_MAX.as_millis() as u64);
         let create = CreateToken { id, proof, role: Suffrage::Voter, uses: USES, expires_at, at };
-        cluster.propose(Command::CreateToken(create)).await.expect("nothing fails so early");
+        cluster.propose(Command::CreateToken(create)).await.expect("no fault is injected during bootstrap");
         self.lock().token = Some(token);
     }
 
-    /// The next one that wants to be taken in.
-    pub fn visitor(&self) -> Option<Visitor> {
-        self.lock().visitors.pop_front()
+    /// Returns the next pending join request.
+    pub fn next_pending(&self) -> Option<PendingJoin> {
+        self.lock().pending.pop_front()
     }
 
-    /// Asks until somebody takes this machine in.
-    pub async fn join(&self, vacant: Vacant, me: &NewMember) -> Cluster {
+    /// Retries until a member admits this machine.
+    pub async fn join(&self, uninitialized: Uninitialized, me: &NewMember) -> Cluster {
         let admission = loop {
-            if let Some(admission) = self.ask(&vacant, me).await {
+            if let Some(admission) = self.request_admission(&uninitialized, me).await {
                 break admission;
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
         };
-        vacant.join(admission).await.expect("an empty directory can be bound")
+        uninitialized.join(admission).await.expect("an empty directory can be bound")
     }
 
-    async fn ask(&self, vacant: &Vacant, me: &NewMember) -> Option<Admission> {
+    async fn request_admission(&self, uninitialized: &Uninitialized, me: &NewMember) -> Option<Admission> {
         let token = self.lock().token.clone()?;
-        let key = vacant.joining_key(&token.authority).expect("there is room for a key");
-        let (ours, theirs) = tokio::io::duplex(ROOM);
+        let key = uninitialized.joining_key(&token.ca_fingerprint).expect("store the joining key");
+        let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         let from = me.address.parse().expect("machines have addresses");
-        self.lock().visitors.push_back((theirs, from));
+        self.lock().pending.push_back((theirs, from));
         let applicant = Applicant { me, key: &key, token: &token };
-        // Whatever is wrong now: the administrator tries again.
-        ask_over(ours, "a member", &applicant, ANSWER_WITHIN).await.ok()
+        // On any error, the administrator retries.
+        request_admission_over(ours, "a member", &applicant, JOIN_REQUEST_TIMEOUT).await.ok()
     }
 }

@@ -1,19 +1,19 @@
-//! `cargo sim [SEED]`: whole nodes in one thread, on a simulated network, disk and clock. One seed is one run, and the
-//! same run each time.
+//! `cargo sim [SEED]`: runs complete nodes in one thread, on a simulated network, disk and clock. A seed determines a
+//! run exactly.
 //!
 //! ```text
-//!   kernel    time that passes when somebody waits, randomness by the seed        (node/src/io/simulated.rs)
-//!   network   what is on its way            disk     what a crash leaves of the log
-//!   links     Raft and questions on it      host     a machine with a node on it, step by step
-//!   lobby     how machines join             life     what a node does from its start on, to its end
-//!   guest     a client                      profile  how fast it all goes
-//!   world     the run                       faults   what goes wrong          judge   what must hold, at every step
-//!   series    many runs, and their totals  sabotage what the judge must find
-//!   restore   backups, restores and reboots
+//!   kernel     simulated time and seeded randomness (node/src/io/simulated.rs)
+//!   network    packets in flight                disk       a log that loses unflushed writes
+//!   links      Raft and RPC on the network      host       a machine with a node, stepped
+//!   lobby      joins                            life       a process from start to exit
+//!   client     a simulated client               profile    the time scale
+//!   world      one run                          faults     fault injection
+//!   series     many runs, and their totals      checker    the invariants, checked at every step
+//!   restore    backups, restores and reboots    self_test  violations that the checker must find
 //! ```
 //!
-//! A program of its own, since `kernel` takes the place of three functions of the C library. Each run is a process: what
-//! libraries keep for a whole process would else let one run change the next.
+//! This is a separate program, because `kernel` replaces three functions of the C library. Each run is its own process,
+//! so that process-wide library state cannot carry over to the next run.
 
 #[path = "../../../node/src/io/simulated.rs"]
 mod kernel;
@@ -44,48 +44,45 @@ use profile::Profile;
 use series::{Plan, Run};
 
 #[derive(Parser, Debug)]
-#[command(
-    name = "sim",
-    about = "Whole clusters under faults in simulated time, each by a seed that replays it exactly"
-)]
+#[command(name = "sim", about = "Simulates whole clusters under faults; a seed replays a run exactly")]
 struct Arguments {
-    /// One run, with a line for each event
+    /// Run this seed and print a line for each event
     seed: Option<u64>,
-    /// With it, also what its nodes log at this level: `info`, or `node::segment::migration=debug,raft=info`
+    /// Also print the nodes' logs with this filter, such as `info` or `node::segment=debug,raft=info`
     #[arg(long, requires = "seed")]
     log: Option<String>,
     /// The first seed of a series
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many runs
+    /// Number of runs
     #[arg(long, default_value_t = 20)]
     seeds: u64,
-    /// So many of them are run twice, to see that they are the same
+    /// Number of seeds to run twice, to check determinism
     #[arg(long, default_value_t = 2)]
     twice: u64,
-    /// Seconds with faults in each run
+    /// Seconds of fault injection in each run
     #[arg(long, default_value_t = 20)]
     storm: u64,
-    /// Nodes in one room, or at sites 25 ms apart
+    /// Nodes on one LAN, or at sites 25 ms apart
     #[arg(long, value_enum, default_value_t = Profile::Lan)]
     profile: Profile,
-    /// Also plant a fault for each invariant, which its judge must find
+    /// Also inject a violation of each invariant, which the checker must find
     #[arg(long)]
     planted: bool,
-    /// Also have the nodes leave out one rule after the other, until a judge objects
+    /// Also disable each protocol rule in turn, until the checker reports a violation
     #[arg(long)]
     mutants: bool,
-    /// One run of a series: its outcome as JSON
+    /// Run one seed of a series and print its outcome as JSON
     #[arg(long, hide = true)]
     alone: bool,
     #[arg(long, hide = true, value_parser = Invariant::parse)]
     plant: Option<Invariant>,
 }
 
-/// The times of what is logged are simulated ones, as all are.
+/// Enables the nodes' logs. Their timestamps are simulated time.
 fn log_nodes(filter: String) {
     let log = || tracing_subscriber::fmt().with_env_filter(EnvFilter::new(filter)).with_ansi(false).init();
-    // Each hash map of a thread has another order than the one before it: none may be made on ours that the run does not make.
+    // Use another thread: each hash map created on this one changes the iteration order of later maps, and so the run.
     std::thread::scope(|scope| {
         scope.spawn(log);
     });
@@ -98,22 +95,22 @@ fn main() -> ExitCode {
     if let Some(filter) = log {
         log_nodes(filter);
     }
-    let well = match seed {
+    let passed = match seed {
         Some(seed) if alone => {
-            println!("{}", Run::of(seed, storm, plant, false).to_json());
+            println!("{}", Run::in_process(seed, storm, plant, false).to_json());
             true
         }
         Some(seed) => {
-            let run = Run::of(seed, storm, plant, true);
+            let run = Run::in_process(seed, storm, plant, true);
             run.violations.iter().for_each(|(_, what)| println!("{what}"));
             println!("{run}");
             run.violations.is_empty()
         }
         None => {
-            Plan { from, seeds, twice, storm }.carry_out()
-                && (!planted || self_test::find_planted(from))
-                && (!mutants || self_test::catch_mutants())
+            Plan { from, seeds, twice, storm }.execute()
+                && (!planted || self_test::check_injected(from))
+                && (!mutants || self_test::check_mutants())
         }
     };
-    if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,12 +1,12 @@
-//! The network of a simulation: what is on its way, how good each way is, and who is connected with whom.
+//! The simulated network: packets in flight, the quality of each path, and the connections between nodes.
 //!
 //! ```text
-//!   datagrams    lost, late, twice, out of order, as the way is          probes, relayed packets, the clients'
-//!   messages     in order, late where something is lost; held where      Raft, questions
-//!                the way is cut, and gone when the connection is given up
+//!   datagrams    lost, delayed, duplicated or reordered by the path      probes, relayed and client packets
+//!   messages     in order, delayed by loss; held while the path is       Raft, RPC
+//!                cut, and dropped when the connection times out
 //! ```
 //!
-//! Everything takes a step at least, so that what one machine does cannot change what another does in the same one.
+//! Every delivery takes at least one step, so one machine cannot affect another within the same step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,84 +17,85 @@ use raft::pki::Subject;
 use raft::state::NodeId;
 use raft::transport::{Attachment, LinkState, Session};
 
-use super::links::{Answer, Question};
-use super::profile::stretched;
-use super::rng::Dice;
+use super::links::{SimRequest, SimResponse};
+use super::profile::scaled;
+use super::rng::SimRng;
 
-/// A machine, by its place.
+/// The index of a machine.
 pub type Host = usize;
 
-/// Silence after which a connection is given up: what `raft::transport` takes for its urgent lane.
+/// Idle timeout of a connection, as `raft::transport` uses for its urgent lane.
 const DEAD_AFTER_MS: u64 = 500;
 
-/// How long until a connection that failed is tried again.
+/// Delay before a failed connection is retried.
 const REDIAL_MS: u64 = 20;
 
-/// The same where the other end does not want it: that does not change by itself soon.
-const REDIAL_UNWANTED_MS: u64 = 500;
+/// Delay before a retry if the peer rejected the connection, which is unlikely to change soon.
+const REDIAL_REJECTED_MS: u64 = 500;
 
-/// How often it is looked whether both ends of a connection are members still.
-const EXAMINE_MS: u64 = 5;
+/// Interval of the check that both ends of a connection are still members.
+const MEMBERSHIP_CHECK_MS: u64 = 5;
 
-/// What a lost segment of a connection costs: the least retransmission timeout of Linux.
+/// Delay caused by a lost TCP segment: Linux's minimum retransmission timeout.
 const RETRANSMIT_MS: u64 = 200;
 
-/// Datagrams that wait for a process that does not read them.
+/// Maximum number of datagrams queued for a process that does not read them.
 const BUFFER_MAX: usize = 2_000;
 
-/// How good a way is.
+/// The quality of a one-directional path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct PathQuality {
     pub severed: bool,
     pub loss_per_mille: u64,
-    pub twice_per_mille: u64,
+    pub duplicate_per_mille: u64,
     pub delay_ms: (u64, u64),
 }
 
-impl Way {
-    pub const GOOD: Way = Way { severed: false, loss_per_mille: 0, twice_per_mille: 0, delay_ms: (1, 1) };
+impl PathQuality {
+    pub const GOOD: PathQuality =
+        PathQuality { severed: false, loss_per_mille: 0, duplicate_per_mille: 0, delay_ms: (1, 1) };
 }
 
-/// How a machine is, seen from outside.
+/// The state of a machine, as its peers see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
-    Runs,
-    /// Its kernel answers, its process does not.
+pub enum HostState {
+    Running,
+    /// The process is suspended; the kernel still responds.
     Stopped,
-    /// Its kernel says that nobody listens.
+    /// The kernel refuses connections.
     NoProcess,
     Off,
 }
 
-/// What arrives at a machine.
-pub enum Parcel {
-    /// Between nodes, at the port of `advertise`.
+/// An input delivered to a machine.
+pub enum Delivery {
+    /// A datagram from another node, to the `advertise` port.
     Frame {
         from: SocketAddr,
         octets: Vec<u8>,
     },
-    /// At the service address.
+    /// A datagram to the service address.
     Outer {
         port: u16,
         from: SocketAddr,
         octets: Vec<u8>,
     },
-    /// From the protected network.
+    /// A packet from the protected network.
     Inner {
         octets: Vec<u8>,
     },
-    Question {
+    Request {
         from: Host,
         node: NodeId,
         call: u64,
-        question: Question,
+        request: SimRequest,
     },
-    Answer {
+    Response {
         call: u64,
-        answer: Answer,
+        response: SimResponse,
     },
-    /// A connection that was dialled from here is in another state.
-    Line {
+    /// A connection dialled from this machine has changed state.
+    LinkChange {
         to: Host,
         state: LinkState,
         why: Option<Arc<str>>,
@@ -102,41 +103,41 @@ pub enum Parcel {
 }
 
 /// The connection that one machine has dialled to another.
-struct Line {
+struct Connection {
     state: LinkState,
     session: Option<Arc<Session>>,
     silent_since: Option<u64>,
     redial_at: u64,
-    /// Nothing overtakes on a connection.
+    /// Due time of the last message, which keeps delivery in order.
     busy_until: u64,
-    held: VecDeque<(Host, Parcel)>,
+    held: VecDeque<(Host, Delivery)>,
 }
 
 pub struct Network {
     pub now: u64,
-    pub lives: Vec<Life>,
-    /// Which node a machine is, while its process is a member.
+    pub states: Vec<HostState>,
+    /// The node ID of each machine whose process is a member.
     pub nodes: Vec<Option<NodeId>>,
     members: Vec<Option<(Subject, Attachment)>>,
-    pub ways: Vec<Vec<Way>>,
+    pub paths: Vec<Vec<PathQuality>>,
     pub addresses: Vec<SocketAddr>,
-    /// Datagrams between nodes that the judge has not seen yet.
+    /// Datagrams between nodes that the checker has not seen yet.
     pub tapped: Vec<Vec<u8>>,
-    lines: Vec<Vec<Line>>,
-    inboxes: Vec<BTreeMap<(u64, u64), Parcel>>,
+    connections: Vec<Vec<Connection>>,
+    inboxes: Vec<BTreeMap<(u64, u64), Delivery>>,
     sessions: BTreeMap<u64, (Host, Arc<Session>)>,
-    dice: Dice,
+    rng: SimRng,
     sent: u64,
 }
 
-/// Nodes reach it from their tasks. One thread: nobody ever waits for the lock.
+/// A handle to the network for the nodes' tasks. There is one thread, so the lock is never contended.
 #[derive(Clone)]
-pub struct Shared(Arc<Mutex<Network>>);
+pub struct SharedNetwork(Arc<Mutex<Network>>);
 
-impl Shared {
-    pub fn new(seed: u64, addresses: Vec<SocketAddr>) -> Shared {
+impl SharedNetwork {
+    pub fn new(seed: u64, addresses: Vec<SocketAddr>) -> SharedNetwork {
         let hosts = addresses.len();
-        let line = || Line {
+        let connection = || Connection {
             state: LinkState::Down,
             session: None,
             silent_since: None,
@@ -144,17 +145,17 @@ impl Shared {
             busy_until: 0,
             held: VecDeque::new(),
         };
-        Shared(Arc::new(Mutex::new(Network {
+        SharedNetwork(Arc::new(Mutex::new(Network {
             now: 0,
-            lives: vec![Life::Off; hosts],
+            states: vec![HostState::Off; hosts],
             nodes: vec![None; hosts],
             members: vec![None; hosts],
-            ways: vec![vec![Way::GOOD; hosts]; hosts],
+            paths: vec![vec![PathQuality::GOOD; hosts]; hosts],
             addresses,
-            lines: (0..hosts).map(|_| (0..hosts).map(|_| line()).collect()).collect(),
+            connections: (0..hosts).map(|_| (0..hosts).map(|_| connection()).collect()).collect(),
             inboxes: (0..hosts).map(|_| BTreeMap::new()).collect(),
             sessions: BTreeMap::new(),
-            dice: Dice::of(seed, "network"),
+            rng: SimRng::derive(seed, "network"),
             sent: 0,
             tapped: Vec::new(),
         })))
@@ -171,181 +172,185 @@ impl Network {
         self.addresses.iter().position(|known| *known == address)
     }
 
-    /// All ways between machines are as at first.
+    /// Resets all paths between machines.
     pub fn heal(&mut self) {
-        self.ways.iter_mut().flatten().for_each(|way| *way = Way::GOOD);
+        self.paths.iter_mut().flatten().for_each(|path| *path = PathQuality::GOOD);
     }
 
-    /// All nodes run, and each hears all others.
-    pub fn is_whole(&self) -> bool {
-        self.lives.iter().all(|life| *life == Life::Runs)
+    /// Returns whether all nodes are running and all paths are good.
+    pub fn is_healthy(&self) -> bool {
+        self.states.iter().all(|status| *status == HostState::Running)
             && self.nodes.iter().all(Option::is_some)
-            && self.ways.iter().flatten().all(|way| *way == Way::GOOD)
+            && self.paths.iter().flatten().all(|path| *path == PathQuality::GOOD)
     }
 
-    /// Whether `from` has a connection to `to`, without loss or delay.
+    /// Returns whether `from` has a connection to `to`, without loss or delay.
     pub fn is_good(&self, from: Host, to: Host) -> bool {
-        self.is_up(from, to) && self.ways[from][to] == Way::GOOD
+        self.is_up(from, to) && self.paths[from][to] == PathQuality::GOOD
     }
 
-    /// Where a process is, heard or not: it knows what was never written down.
+    /// Returns which machines have a process, running or suspended, and so still have their volatile state.
     pub fn processes(&self) -> Vec<bool> {
-        self.lives.iter().map(|life| matches!(life, Life::Runs | Life::Stopped)).collect()
+        self.states.iter().map(|status| matches!(status, HostState::Running | HostState::Stopped)).collect()
     }
 
     pub fn sever(&mut self, from: Host, to: Host) {
-        self.ways[from][to].severed = true;
+        self.paths[from][to].severed = true;
     }
 
-    /// The process of `host` is a member from now on, and shows `subject` to the others.
+    /// Registers the process of `host` as a member with the identity `subject`.
     pub fn attach(&mut self, host: Host, subject: Subject, attachment: Attachment) {
         self.nodes[host] = Some(subject.node);
         self.members[host] = Some((subject, attachment));
     }
 
-    /// It is none any more, or gone: so are its connections.
+    /// Unregisters the member on `host`, which ends its connections.
     pub fn detach(&mut self, host: Host) {
         (self.nodes[host], self.members[host]) = (None, None);
     }
 
-    /// A datagram of a node.
+    /// Sends a datagram from one node to another.
     pub fn frame(&mut self, from: Host, to: SocketAddr, octets: Vec<u8>) {
         let Some(host) = self.addresses.iter().position(|address| *address == to) else { return };
-        let (way, from) = (self.ways[from][host], self.addresses[from]);
-        self.datagram(way, host, || Parcel::Frame { from, octets: octets.clone() });
+        let (path, from) = (self.paths[from][host], self.addresses[from]);
+        self.datagram(path, host, || Delivery::Frame { from, octets: octets.clone() });
         self.tapped.push(octets);
     }
 
-    /// Whether its process runs, and no way leads to it.
-    pub fn is_deaf(&self, host: Host) -> bool {
-        let mut others = self.ways.iter().enumerate().filter(|(from, _)| *from != host);
-        self.lives[host] == Life::Runs && others.all(|(_, ways)| ways[host].severed)
+    /// Returns whether the process of `host` is running and all paths to it are cut.
+    pub fn is_isolated(&self, host: Host) -> bool {
+        let mut others = self.paths.iter().enumerate().filter(|(from, _)| *from != host);
+        self.states[host] == HostState::Running && others.all(|(_, paths)| paths[host].severed)
     }
 
-    /// Sends a datagram over a way, as often as that is so good to pass it on.
-    pub fn datagram(&mut self, way: Way, to: Host, parcel: impl Fn() -> Parcel) {
-        let copies = 1 + u64::from(self.dice.chance(way.twice_per_mille));
+    /// Sends a datagram over a path, which may lose or duplicate it.
+    pub fn datagram(&mut self, path: PathQuality, to: Host, delivery: impl Fn() -> Delivery) {
+        let copies = 1 + u64::from(self.rng.chance(path.duplicate_per_mille));
         for _ in 0..copies {
-            let lost = way.severed || self.dice.chance(way.loss_per_mille);
+            let lost = path.severed || self.rng.chance(path.loss_per_mille);
             if !lost && self.inboxes[to].len() < BUFFER_MAX {
-                let due = self.now + self.dice.between(way.delay_ms.0, way.delay_ms.1).max(1);
-                self.put(due, to, parcel());
+                let due = self.now + self.rng.between(path.delay_ms.0, path.delay_ms.1).max(1);
+                self.put(due, to, delivery());
             }
         }
     }
 
-    /// A message on the connection that `dialler` has to `accepter`, in one direction or the other.
-    pub fn message(&mut self, dialler: Host, accepter: Host, to: Host, parcel: Parcel) {
+    /// Sends a message, in either direction, on the connection from `dialler` to `accepter`.
+    pub fn message(&mut self, dialler: Host, accepter: Host, to: Host, delivery: Delivery) {
         let from = if to == dialler { accepter } else { dialler };
-        let way = self.ways[from][to];
-        if way.severed {
-            self.lines[dialler][accepter].held.push_back((to, parcel));
+        let path = self.paths[from][to];
+        if path.severed {
+            self.connections[dialler][accepter].held.push_back((to, delivery));
             return;
         }
-        let repeated = u64::from(self.dice.chance(way.loss_per_mille)) * RETRANSMIT_MS;
-        let due = self.now + self.dice.between(way.delay_ms.0, way.delay_ms.1).max(1) + repeated;
-        let line = &mut self.lines[dialler][accepter];
-        line.busy_until = line.busy_until.max(due);
-        let due = line.busy_until;
-        self.put(due, to, parcel);
+        let repeated = u64::from(self.rng.chance(path.loss_per_mille)) * RETRANSMIT_MS;
+        let due = self.now + self.rng.between(path.delay_ms.0, path.delay_ms.1).max(1) + repeated;
+        let connection = &mut self.connections[dialler][accepter];
+        connection.busy_until = connection.busy_until.max(due);
+        let due = connection.busy_until;
+        self.put(due, to, delivery);
     }
 
-    fn put(&mut self, due: u64, to: Host, parcel: Parcel) {
+    fn put(&mut self, due: u64, to: Host, delivery: Delivery) {
         self.sent += 1;
-        self.inboxes[to].insert((due, self.sent), parcel);
+        self.inboxes[to].insert((due, self.sent), delivery);
     }
 
-    /// The next thing that has arrived at `host`.
-    pub fn arrived(&mut self, host: Host) -> Option<Parcel> {
+    /// Returns the next delivery that is due at `host`.
+    pub fn arrived(&mut self, host: Host) -> Option<Delivery> {
         let next = self.inboxes[host].first_entry()?;
         (next.key().0 <= self.now).then(|| next.remove())
     }
 
     pub fn is_up(&self, from: Host, to: Host) -> bool {
-        self.lines[from][to].state == LinkState::Up
+        self.connections[from][to].state == LinkState::Up
     }
 
-    /// The session under which `from` seals what it sends to `to`.
+    /// Returns the session under which `from` seals datagrams to `to`.
     pub fn session_to(&self, from: Host, to: NodeId) -> Option<Arc<Session>> {
         let to = self.nodes.iter().position(|node| *node == Some(to))?;
-        self.lines[from][to].session.clone()
+        self.connections[from][to].session.clone()
     }
 
     pub fn session(&self, at: Host, id: u64) -> Option<Arc<Session>> {
         self.sessions.get(&id).filter(|(to, _)| *to == at).map(|(_, session)| session.clone())
     }
 
-    /// The process of `host` begins or ends: with it all that it had under way.
-    pub fn set_life(&mut self, host: Host, life: Life) {
-        if matches!(life, Life::NoProcess | Life::Off)
-            || matches!(self.lives[host], Life::NoProcess | Life::Off)
+    /// Sets the state of `host`. A process start or exit discards its queued input and its connections.
+    pub fn set_state(&mut self, host: Host, status: HostState) {
+        if matches!(status, HostState::NoProcess | HostState::Off)
+            || matches!(self.states[host], HostState::NoProcess | HostState::Off)
         {
             self.inboxes[host].clear();
             self.sessions.retain(|_, (to, _)| *to != host);
-            for line in &mut self.lines[host] {
-                (line.state, line.session, line.silent_since) = (LinkState::Down, None, None);
-                line.held.clear();
+            for connection in &mut self.connections[host] {
+                (connection.state, connection.session, connection.silent_since) =
+                    (LinkState::Down, None, None);
+                connection.held.clear();
             }
         }
-        if life == Life::Runs && matches!(self.lives[host], Life::NoProcess | Life::Off) {
-            // The kernel knows nothing of connections to the process before.
-            for from in (0..self.lives.len()).filter(|from| *from != host) {
+        if status == HostState::Running && matches!(self.states[host], HostState::NoProcess | HostState::Off)
+        {
+            // Connections to the previous process are reset.
+            for from in (0..self.states.len()).filter(|from| *from != host) {
                 if self.is_up(from, host) {
                     self.change(from, host, LinkState::Down, None);
                 }
             }
         }
-        self.lives[host] = life;
+        self.states[host] = status;
     }
 
-    /// Makes and ends connections.
-    pub fn tend(&mut self) {
-        for from in 0..self.lives.len() {
-            for to in 0..self.lives.len() {
-                if from != to && self.lives[from] == Life::Runs && self.nodes[from].is_some() {
-                    self.tend_line(from, to);
+    /// Opens and closes connections.
+    pub fn update_connections(&mut self) {
+        for from in 0..self.states.len() {
+            for to in 0..self.states.len() {
+                if from != to && self.states[from] == HostState::Running && self.nodes[from].is_some() {
+                    self.update_connection(from, to);
                 }
             }
         }
     }
 
-    fn tend_line(&mut self, from: Host, to: Host) {
-        let reached = !self.ways[from][to].severed && !self.ways[to][from].severed;
-        let (now, life) = (self.now, self.lives[to]);
-        let answers = reached && life == Life::Runs;
-        if self.is_up(from, to) && answers && now.is_multiple_of(EXAMINE_MS) {
-            let refused = self.refuses(to, from);
-            if refused.is_some() || !self.seeks(from, to) {
-                return self.cut_off(from, to, refused);
+    fn update_connection(&mut self, from: Host, to: Host) {
+        let reached = !self.paths[from][to].severed && !self.paths[to][from].severed;
+        let (now, status) = (self.now, self.states[to]);
+        let responds = reached && status == HostState::Running;
+        if self.is_up(from, to) && responds && now.is_multiple_of(MEMBERSHIP_CHECK_MS) {
+            let refused = self.rejection(to, from);
+            if refused.is_some() || !self.considers_member(from, to) {
+                return self.revoke_connection(from, to, refused);
             }
         }
-        let line = &mut self.lines[from][to];
-        if line.state == LinkState::Up {
-            let refused = reached && life == Life::NoProcess;
-            if answers {
-                line.silent_since = None;
-                let held = std::mem::take(&mut line.held);
+        let connection = &mut self.connections[from][to];
+        if connection.state == LinkState::Up {
+            let refused = reached && status == HostState::NoProcess;
+            if responds {
+                connection.silent_since = None;
+                let held = std::mem::take(&mut connection.held);
                 if !held.is_empty() {
-                    line.busy_until = line.busy_until.max(now + RETRANSMIT_MS / 2);
-                    let due = line.busy_until;
-                    held.into_iter().for_each(|(to, parcel)| self.put(due, to, parcel));
+                    connection.busy_until = connection.busy_until.max(now + RETRANSMIT_MS / 2);
+                    let due = connection.busy_until;
+                    held.into_iter().for_each(|(to, delivery)| self.put(due, to, delivery));
                 }
-            } else if refused || now - *line.silent_since.get_or_insert(now) >= stretched(DEAD_AFTER_MS) {
+            } else if refused || now - *connection.silent_since.get_or_insert(now) >= scaled(DEAD_AFTER_MS) {
                 let state = if refused { LinkState::Refused } else { LinkState::Down };
                 self.change(from, to, state, None);
             }
-        } else if now >= line.redial_at {
-            line.redial_at = now + REDIAL_MS;
-            let is_known = line.state == LinkState::Refused;
-            match life {
-                Life::Runs if reached && self.seeks(from, to) => match self.refuses(to, from) {
-                    None => self.connect(from, to),
-                    why => {
-                        self.change(from, to, LinkState::Down, why);
-                        self.lines[from][to].redial_at = now + REDIAL_UNWANTED_MS;
+        } else if now >= connection.redial_at {
+            connection.redial_at = now + REDIAL_MS;
+            let is_known = connection.state == LinkState::Refused;
+            match status {
+                HostState::Running if reached && self.considers_member(from, to) => {
+                    match self.rejection(to, from) {
+                        None => self.connect(from, to),
+                        why => {
+                            self.change(from, to, LinkState::Down, why);
+                            self.connections[from][to].redial_at = now + REDIAL_REJECTED_MS;
+                        }
                     }
-                },
-                Life::NoProcess if reached && !is_known => {
+                }
+                HostState::NoProcess if reached && !is_known => {
                     self.change(from, to, LinkState::Refused, None);
                 }
                 _ => {}
@@ -353,24 +358,24 @@ impl Network {
         }
     }
 
-    /// Whether the node on `from` takes the one on `to` for a member.
-    fn seeks(&self, from: Host, to: Host) -> bool {
+    /// Returns whether the node on `from` considers the one on `to` a member.
+    fn considers_member(&self, from: Host, to: Host) -> bool {
         let (Some((_, attachment)), Some(node)) = (&self.members[from], self.nodes[to]) else { return false };
-        attachment.roll.borrow().contains_key(&node)
+        attachment.membership.borrow().contains_key(&node)
     }
 
-    /// What the node on `host` has against the one on `from`, as that one is told.
-    fn refuses(&self, host: Host, from: Host) -> Option<Arc<str>> {
+    /// Returns the reason, as reported to the peer, why the node on `host` rejects the one on `from`.
+    fn rejection(&self, host: Host, from: Host) -> Option<Arc<str>> {
         let (Some((_, attachment)), Some((subject, _))) = (&self.members[host], &self.members[from]) else {
-            return Some("it is no member".into());
+            return Some("the peer is not a member".into());
         };
-        let refused = attachment.belongs(subject).err();
+        let refused = attachment.authorize(subject).err();
         refused.map(|(_, why)| format!("it refuses this node: {why}").into())
     }
 
-    /// One end takes the other one for a member no more: what was sealed under their session is worth nothing.
-    fn cut_off(&mut self, from: Host, to: Host, why: Option<Arc<str>>) {
-        if let Some(session) = self.lines[from][to].session.take() {
+    /// Closes a connection after one end was removed from the cluster, and invalidates its session.
+    fn revoke_connection(&mut self, from: Host, to: Host, why: Option<Arc<str>>) {
+        if let Some(session) = self.connections[from][to].session.take() {
             self.sessions.remove(&session.id);
         }
         self.change(from, to, LinkState::Down, why);
@@ -378,21 +383,22 @@ impl Network {
 
     fn connect(&mut self, from: Host, to: Host) {
         let Some(node) = self.nodes[from] else { return };
-        let key: Vec<u8> = (0..4).flat_map(|_| self.dice.next().to_le_bytes()).collect();
-        let session = Arc::new(Session { id: self.dice.next(), node, key: Secret::from(key) });
+        let key: Vec<u8> = (0..4).flat_map(|_| self.rng.next().to_le_bytes()).collect();
+        let session = Arc::new(Session { id: self.rng.next(), node, key: Secret::from(key) });
         self.sessions.insert(session.id, (to, session.clone()));
-        let line = &mut self.lines[from][to];
-        (line.session, line.silent_since, line.busy_until) = (Some(session), None, self.now);
+        let connection = &mut self.connections[from][to];
+        (connection.session, connection.silent_since, connection.busy_until) =
+            (Some(session), None, self.now);
         self.change(from, to, LinkState::Up, None);
-        // It has just been dialled from there: who is there lives.
-        self.lines[to][from].redial_at = self.now;
+        // An incoming connection shows that the peer is up, so dial back immediately.
+        self.connections[to][from].redial_at = self.now;
     }
 
     fn change(&mut self, from: Host, to: Host, state: LinkState, why: Option<Arc<str>>) {
-        let line = &mut self.lines[from][to];
-        line.state = state;
-        line.redial_at = self.now + REDIAL_MS;
-        line.held.clear();
-        self.put(self.now, from, Parcel::Line { to, state, why });
+        let connection = &mut self.connections[from][to];
+        connection.state = state;
+        connection.redial_at = self.now + REDIAL_MS;
+        connection.held.clear();
+        self.put(self.now, from, Delivery::LinkChange { to, state, why });
     }
 }

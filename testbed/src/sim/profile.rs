@@ -1,20 +1,20 @@
-//! Where the cluster of a run stands, and so how fast everything in it goes.
+//! The deployment profile of a run, which sets its time scale.
 //!
 //! ```text
-//!          a step, and a way between nodes    faults last up to    an hour has
-//!   lan    1 ms                               3 s                  2,600 faults
-//!   wan    25 ms                              24 s                 330
+//!          step and path delay    longest fault    faults per hour
+//!   lan    1 ms                   3 s              2,600
+//!   wan    25 ms                  24 s             330
 //! ```
 //!
-//! Between sites nodes are eight times as patient, so faults, guests and the patience of the judge are stretched alike. An
-//! hour costs far less there: that is where runs reach what a cluster does by the minute or by the hour.
+//! The `wan` timeouts are eight times as long, so faults, client actions and the checker's deadlines are scaled
+//! equally. A simulated hour is far cheaper there, so these runs reach behaviour that occurs only every minute or hour.
 
 use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use node::config::Timing;
 
-/// As `profile` of node.toml.
+/// The `profile` setting of node.toml.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Profile {
     Lan,
@@ -27,11 +27,11 @@ struct Pace {
     stretch: u64,
 }
 
-/// A process is one run, or one series.
+/// The profile of this process, which executes one run or one series.
 static CHOSEN: OnceLock<Pace> = OnceLock::new();
 
 impl Profile {
-    /// Before anything else.
+    /// Selects this profile. Call it before anything else.
     pub fn choose(self) {
         CHOSEN.get_or_init(|| match self {
             Profile::Lan => Pace { timing: Timing::LAN, step_ms: 1, stretch: 1 },
@@ -48,12 +48,12 @@ pub fn timing() -> Timing {
     chosen().timing
 }
 
-/// So many steps, in milliseconds. A machine looks at its network, its disk and its timers once in each.
+/// Returns `count` steps in milliseconds. A machine polls its network, disk and timers once per step.
 pub fn steps(count: u64) -> u64 {
     count * chosen().step_ms
 }
 
-/// What takes so long in one room.
-pub fn stretched(ms: u64) -> u64 {
+/// Scales a `lan` duration to the selected profile.
+pub fn scaled(ms: u64) -> u64 {
     ms * chosen().stretch
 }

@@ -12,18 +12,18 @@ use raft::state::NodeId;
 use super::checker::Invariant;
 use super::disk::Content;
 use super::faults::Fault;
-use super::network::{Host, Life};
+use super::network::{Host, HostState};
 use super::world::World;
 
-/// A set of machines, as bits.
+/// A set of machines, as a bit mask.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Hosts(u64);
 
-/// How many machines a restore takes back.
+/// The number of machines that a restore affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     Minority,
-    /// So many that the others are no majority, but not all.
+    /// Enough that the others are not a majority, but not all.
     Majority,
     All,
 }
@@ -31,7 +31,7 @@ pub enum Scope {
 pub struct Backup {
     log: Content,
     dir: PathBuf,
-    /// `World::replacements` when it was made.
+    /// The value of `World::replacements` at the time of the backup.
     replacements: u64,
 }
 
@@ -56,92 +56,93 @@ impl std::fmt::Debug for Hosts {
 }
 
 impl World {
-    /// Any machines, at least one.
+    /// Draws a random non-empty set of machines.
     pub fn draw_hosts(&mut self) -> Hosts {
-        Hosts(self.dice.between(1, Hosts::first(self.hosts.len()).0))
+        Hosts(self.rng.between(1, Hosts::first(self.hosts.len()).0))
     }
 
-    /// A restore in which no machine reboots, all do, or some.
+    /// Draws a restore in which none, some or all of the machines reboot.
     pub fn draw_restore(&mut self, scope: Scope) -> Fault {
         let all = self.hosts.len() as u64;
         let minority = (all - 1) / 2;
         let count = match scope {
-            Scope::Minority => self.dice.between(1, minority),
-            Scope::Majority => self.dice.between(minority + 1, all - 1),
+            Scope::Minority => self.rng.between(1, minority),
+            Scope::Majority => self.rng.between(minority + 1, all - 1),
             Scope::All => all,
         };
         let mut hosts = Hosts(0);
         while u64::from(hosts.0.count_ones()) < count {
-            hosts.0 |= 1 << self.dice.index(self.hosts.len());
+            hosts.0 |= 1 << self.rng.index(self.hosts.len());
         }
-        let rebooted = Hosts(hosts.0 & [0, u64::MAX, self.dice.next()][self.dice.index(3)]);
+        let rebooted = Hosts(hosts.0 & [0, u64::MAX, self.rng.next()][self.rng.index(3)]);
         Fault::Restore { scope, hosts, rebooted }
     }
 
     /// Replaces the backups of those `hosts` that run a member.
     pub fn back_up(&mut self, hosts: Hosts) {
-        if self.replaces_a_member() {
+        if self.is_replacing_member() {
             return;
         }
-        let with_mark = self.judge.lock().is_planted(Invariant::Log);
+        let with_mark = self.checker.lock().is_injected(Invariant::Log);
         for host in hosts.iter() {
             let host = &mut self.hosts[host];
             if host.member().is_none() {
                 continue;
             }
             let dir = host.dir.with_extension("backup");
-            replace_tree(&host.dir, &dir).expect("a data directory can be copied");
+            replace_tree(&host.dir, &dir).expect("copy the data directory");
             if with_mark {
-                replace_tree(&host.mark_dir, &dir.with_extension("mark")).expect("a mark can be copied");
+                replace_tree(&host.mark_dir, &dir.with_extension("mark")).expect("copy the high-water mark");
             }
             host.backup = Some(Backup { log: host.disk.image(), dir, replacements: self.replacements });
         }
     }
 
-    /// A cluster that returns to an earlier membership needs an operator to admit the newer members again. Only a minority of
-    /// an otherwise healthy cluster therefore returns to a backup from before a member was replaced.
+    /// A cluster that returns to an earlier membership needs an operator to readmit the newer members. So only a
+    /// minority of an otherwise healthy cluster may be restored to a backup from before a member was replaced.
     pub fn can_restore(&self, scope: Scope, hosts: Hosts) -> bool {
         let any_backup = scope == Scope::Minority && self.all_intact();
         let fits = |backup: &Backup| any_backup || backup.replacements == self.replacements;
-        !self.replaces_a_member()
+        !self.is_replacing_member()
             && hosts.iter().all(|host| self.hosts[host].backup.as_ref().is_some_and(fits))
     }
 
-    /// Stops `hosts` and puts their backups back. They stay down until the fault ends.
+    /// Stops `hosts` and restores their backups. They stay down until the fault ends.
     pub fn restore(&mut self, hosts: Hosts, rebooted: Hosts) {
-        let with_mark = self.judge.lock().is_planted(Invariant::Log);
-        for place in hosts.iter() {
-            match rebooted.contains(place) {
-                true => self.cut_power(place),
-                false => self.hosts[place].kill(self.now),
+        let with_mark = self.checker.lock().is_injected(Invariant::Log);
+        for index in hosts.iter() {
+            match rebooted.contains(index) {
+                true => self.cut_power(index),
+                false => self.hosts[index].kill(self.now),
             }
-            let host = &mut self.hosts[place];
-            let backup = host.backup.as_ref().expect("a restore begins only where there are backups");
-            replace_tree(&backup.dir, &host.dir).expect("a backup can be copied");
+            let host = &mut self.hosts[index];
+            let backup = host.backup.as_ref().expect("every restored host has a backup");
+            replace_tree(&backup.dir, &host.dir).expect("copy the backup");
             if with_mark {
                 replace_tree(&backup.dir.with_extension("mark"), &host.mark_dir)
-                    .expect("a mark can be copied");
+                    .expect("copy the high-water mark");
             }
-            host.disk.put_back(backup.log.clone());
+            host.disk.restore(backup.log.clone());
             host.in_doubt = true;
-            self.judge.lock().restored(host.disk.flushed().committed);
+            self.checker.lock().on_restore(host.disk.flushed().committed);
         }
     }
 
-    /// The machine loses power, and with it its high-water mark.
-    pub fn cut_power(&mut self, place: Host) {
-        let host = &mut self.hosts[place];
+    /// Cuts the machine's power, which also erases its high-water mark.
+    pub fn cut_power(&mut self, index: Host) {
+        let host = &mut self.hosts[index];
         host.kill(self.now);
-        // That mutant shows when all nodes elect a leader without their votes. The high term of a new era would hide it.
-        if !Mutant::LostVote.lives() {
-            remove_tree(&host.mark_dir).expect("a mark can be removed");
+        // This mutant shows only when all nodes elect a leader after losing their votes. A new era's high term would
+        // hide it.
+        if !Mutant::LostVote.is_injected() {
+            remove_tree(&host.mark_dir).expect("remove the high-water mark");
         }
         host.in_doubt = true;
-        self.network.lock().set_life(place, Life::Off);
-        self.judge.lock().rebooted();
+        self.network.lock().set_state(index, HostState::Off);
+        self.checker.lock().on_reboot();
     }
 
-    /// Tells the judge which nodes could elect a leader without a discontinuity.
+    /// Reports to the checker which nodes could elect a leader without a discontinuity.
     pub fn report_intact(&mut self) {
         // A member has applied its own start, which follows everything that its machine acknowledged before.
         self.hosts.iter_mut().for_each(|host| host.in_doubt &= host.member().is_none());
@@ -152,25 +153,27 @@ impl World {
             group.iter().all(|from| group.iter().all(|to| from == to || network.is_good(from, to)))
         };
         let groups = (1..=Hosts::first(intact.len()).0).rev().map(Hosts).filter(connected);
-        self.judge.lock().intact(groups.filter_map(|it| it.iter().map(|host| intact[host]).collect()), all);
+        self.checker
+            .lock()
+            .track_intact(groups.filter_map(|it| it.iter().map(|host| intact[host]).collect()), all);
     }
 
-    /// The node on `place`, if it runs on a good disk with a verified log of the current era.
-    fn intact(&self, place: Host) -> Option<NodeId> {
-        let (host, current) = (&self.hosts[place], self.judge.lock().era());
+    /// Returns the node on machine `index`, if it runs on a good disk with a verified log of the current era.
+    fn intact(&self, index: Host) -> Option<NodeId> {
+        let (host, current) = (&self.hosts[index], self.checker.lock().era());
         let bounds = host.disk.flushed();
         let in_era = [bounds.vote?.term, bounds.last?.term].map(era) == [current; 2];
         let network = self.network.lock();
-        let works = network.lives[place] == Life::Runs && host.disk.is_good();
-        network.nodes[place].filter(|_| works && in_era && !host.in_doubt)
+        let works = network.states[index] == HostState::Running && host.disk.is_good();
+        network.nodes[index].filter(|_| works && in_era && !host.in_doubt)
     }
 
     fn all_intact(&self) -> bool {
         (0..self.hosts.len()).all(|host| self.intact(host).is_some() && self.hosts[host].member().is_some())
     }
 
-    fn replaces_a_member(&self) -> bool {
-        self.hosts.iter().any(|host| host.gone.is_some())
+    fn is_replacing_member(&self) -> bool {
+        self.hosts.iter().any(|host| host.retired_node.is_some())
     }
 }
 

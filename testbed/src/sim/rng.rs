@@ -1,32 +1,32 @@
-//! The choices of a run: all of them follow from its seed.
+//! The random number generator of a run. Every choice derives from the run's seed.
 
 use super::kernel;
 
-/// Clones go on from the same place.
+/// A deterministic generator. A clone continues from the same state.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct SimRng(u64);
 
-impl Dice {
-    /// One of many sequences of a seed, so that a choice more in one place changes nothing elsewhere.
-    pub fn of(seed: u64, purpose: &str) -> Dice {
+impl SimRng {
+    /// Derives an independent stream for `purpose`, so that an extra draw in one place changes nothing elsewhere.
+    pub fn derive(seed: u64, purpose: &str) -> SimRng {
         let mut state = purpose.bytes().fold(seed, |state, octet| (state ^ u64::from(octet)).rotate_left(9));
-        Dice(kernel::next(&mut state))
+        SimRng(kernel::next(&mut state))
     }
 
     pub fn next(&mut self) -> u64 {
         kernel::next(&mut self.0)
     }
 
-    /// Both ends included.
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.next() % (most.saturating_sub(least) + 1)
+    /// Returns a number in `min..=max`.
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.next() % (max.saturating_sub(min) + 1)
     }
 
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.next() % 1_000 < per_mille
     }
 
-    /// A place in a list of `len`, which is not empty.
+    /// Returns an index into a non-empty list of length `len`.
     pub fn index(&mut self, len: usize) -> usize {
         (self.next() % len.max(1) as u64) as usize
     }

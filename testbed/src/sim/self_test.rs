@@ -1,32 +1,32 @@
-//! A judge that never objects proves nothing: each is shown what it is there for.
+//! Self-tests of the checker: each invariant check must detect a deliberate violation.
 //!
 //! ```text
-//!   planted   the judge hears what is not so          does it object, and by the right invariant?
-//!   mutant    the nodes leave out a rule of theirs    do the faults of a run bring that out, and does a judge see it?
+//!   injected  the checker's input is falsified    it must report a violation of the right invariant
+//!   mutant    the nodes skip a protocol rule      a run's faults must expose it, and the checker must detect it
 //! ```
 
 use ipsec::mutants::Mutant;
-use testbed::support::parallel::{processors, side_by_side};
+use testbed::support::parallel::{parallel_map, processors};
 
 use super::checker::Invariant;
-use super::profile::stretched;
+use super::profile::scaled;
 use super::series::Run;
 
-/// Seconds with faults. What is planted is there from the beginning; a mutant waits for its fault.
-const PLANTED_STORM: u64 = 5;
-const MUTANT_STORM: u64 = 10;
+/// Seconds of faults per run. An injected violation is present from the start; a mutant needs a suitable fault.
+const INJECTED_FAULT_PHASE_S: u64 = 5;
+const MUTANT_FAULT_PHASE_S: u64 = 10;
 
-/// Seeds after which a mutant counts as alive.
+/// Number of seeds after which a mutant counts as surviving.
 const SEEDS_MAX: u64 = 1_000;
 
-/// What each mutant breaks, and the seed that the search begins with since it showed that last. S24 is where an assertion is
-/// the first to see it. `NeverAside` breaks no invariant, it only makes a majority wait: `cargo mutate` has that one.
+/// The invariant that each mutant breaks, and the seed that last exposed it, where the search starts. S24 means that an
+/// assertion detects it first. `NeverAside` breaks no invariant and only delays a majority; `cargo mutate` covers it.
 const BREAKS: [(Mutant, Invariant, u64); 15] = [
     (Mutant::OldBlock, Invariant::I2, 1),
-    (Mutant::OldEpoch, Invariant::I6, 132),
+    (Mutant::OldEpoch, Invariant::I6, 168),
     (Mutant::EarlyFlush, Invariant::Durable, 1),
-    // openraft asserts it in a debug build only.
-    (Mutant::LostVote, if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable }, 6),
+    // openraft asserts this only in a debug build.
+    (Mutant::LostVote, if cfg!(debug_assertions) { Invariant::S24 } else { Invariant::Durable }, 13),
     (Mutant::LateLease, Invariant::I6, 5),
     (Mutant::EarlyReply, Invariant::I4, 1),
     (Mutant::OtherReply, Invariant::I3, 2),
@@ -40,41 +40,41 @@ const BREAKS: [(Mutant, Invariant, u64); 15] = [
     (Mutant::Unsorted, Invariant::I6, 5),
 ];
 
-/// What is wrong with a run on purpose.
+/// A deliberate defect in a run.
 #[derive(Clone, Copy, Debug)]
-pub enum Sabotage {
-    Planted(Invariant),
+pub enum Defect {
+    Injected(Invariant),
     Mutant(Mutant),
 }
 
-/// True when each judge finds the fault that is planted for it.
-pub fn find_planted(seed: u64) -> bool {
+/// Returns whether the checker finds the violation injected for each invariant.
+pub fn check_injected(seed: u64) -> bool {
     let is_found = |fault: Invariant| {
-        Run::elsewhere(seed, stretched(PLANTED_STORM), Some(Sabotage::Planted(fault))).breaks(fault)
+        Run::in_subprocess(seed, scaled(INJECTED_FAULT_PHASE_S), Some(Defect::Injected(fault))).breaks(fault)
     };
-    let missed: Vec<Invariant> = Invariant::PLANTED.into_iter().filter(|fault| !is_found(*fault)).collect();
-    let all = Invariant::PLANTED.len();
-    println!("planted faults: {} of {all} found; missed: {missed:?}", all - missed.len());
+    let missed: Vec<Invariant> =
+        Invariant::INJECTABLE.into_iter().filter(|fault| !is_found(*fault)).collect();
+    let all = Invariant::INJECTABLE.len();
+    println!("injected violations: {} of {all} found; missed: {missed:?}", all - missed.len());
     missed.is_empty()
 }
 
-/// True when each mutant breaks its invariant in a run that is sound without it.
-pub fn catch_mutants() -> bool {
-    let mut hunts = side_by_side(processors(), BREAKS.into_iter(), |(mutant, invariant, from)| {
-        let run = |seed, sabotage| Run::elsewhere(seed, stretched(MUTANT_STORM), sabotage);
+/// Returns whether each mutant breaks its invariant in a run that passes without the mutant.
+pub fn check_mutants() -> bool {
+    let mut results = parallel_map(processors(), BREAKS.into_iter(), |(mutant, invariant, from)| {
+        let run = |seed, sabotage| Run::in_subprocess(seed, scaled(MUTANT_FAULT_PHASE_S), sabotage);
         let catches = |&seed: &u64| {
-            run(seed, Some(Sabotage::Mutant(mutant))).breaks(invariant)
-                && run(seed, None).violations.is_empty()
+            run(seed, Some(Defect::Mutant(mutant))).breaks(invariant) && run(seed, None).violations.is_empty()
         };
         (mutant, invariant, (from..from + SEEDS_MAX).find(catches))
     });
-    hunts.sort_by_key(|(mutant, ..)| *mutant as usize);
-    for &(mutant, invariant, seed) in &hunts {
+    results.sort_by_key(|(mutant, ..)| *mutant as usize);
+    for &(mutant, invariant, seed) in &results {
         let name = format!("M{} {mutant:?}", mutant as usize);
         match seed {
             Some(seed) => println!("{name:<16} breaks {invariant:?} at seed {seed}"),
-            None => println!("{name:<16} LIVES: it has not broken {invariant:?} in {SEEDS_MAX} seeds"),
+            None => println!("{name:<16} SURVIVES: it did not break {invariant:?} in {SEEDS_MAX} seeds"),
         }
     }
-    hunts.iter().all(|(.., seed)| seed.is_some())
+    results.iter().all(|(.., seed)| seed.is_some())
 }

@@ -1,34 +1,34 @@
-//! Many runs, each a process of its own, and what they came to.
+//! Runs a series of seeds, each in its own process, and sums their results.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
-use testbed::support::parallel::{processors, side_by_side};
+use testbed::support::parallel::{parallel_map, processors};
 
 use super::checker::{Invariant, listen_for_panics};
 use super::faults::Fault;
 use super::kernel;
-use super::profile::{stretched, timing};
-use super::self_test::Sabotage;
+use super::profile::{scaled, timing};
+use super::self_test::Defect;
 use super::world::World;
 
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
-/// Seconds with faults from which on a series must have seen everything.
+/// Total seconds of faults from which a series must have covered every fault and event.
 const LONG_S: u64 = 300;
 
-/// One seed of so many has tiny blocks and snapshots: no guest lives to the end of a block of the usual size.
-const TINY_EACH: u64 = 4;
+/// One seed in this many uses tiny blocks and snapshots, because no client exhausts a block of the normal size.
+const TINY_EVERY: u64 = 4;
 
-/// What one run came to.
+/// The results of one run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Run {
     pub seed: u64,
     pub simulated_ms: u64,
     pub processor_ms: u64,
-    /// Of everything that happened, in its order.
+    /// Hash of all events, in order.
     pub digest: u64,
     pub packets: u64,
     pub commits: u64,
@@ -41,10 +41,10 @@ pub struct Run {
     pub repeats: u64,
     pub discontinuities: u64,
     pub lost_entries: u64,
-    /// Connections that clients had to make again after a restore.
+    /// Connections that clients had to re-establish after a restore.
     pub forfeited: u64,
     pub faults: BTreeMap<String, u64>,
-    /// The invariant, and what is wrong.
+    /// The invariant and description of each violation.
     pub violations: Vec<(String, String)>,
 }
 
@@ -57,40 +57,40 @@ pub struct Plan {
 }
 
 impl Run {
-    /// Runs here and now: the first and only run of this process.
-    pub fn of(seed: u64, storm: u64, plant: Option<Invariant>, tells: bool) -> Run {
-        let dir = tempfile::tempdir().expect("there is room for a directory");
-        if seed.is_multiple_of(TINY_EACH) {
+    /// Runs a seed in this process, which must not execute any other run.
+    pub fn in_process(seed: u64, storm: u64, inject: Option<Invariant>, verbose: bool) -> Run {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        if seed.is_multiple_of(TINY_EVERY) {
             ipsec::tiny::turn_on();
         }
         listen_for_panics();
-        kernel::begin(seed);
-        let mut world = World::new(seed, dir.path(), tells);
-        if let Some(fault) = plant {
-            world.judge.lock().plant(fault);
+        kernel::enter_simulation(seed);
+        let mut world = World::new(seed, dir.path(), verbose);
+        if let Some(fault) = inject {
+            world.checker.lock().inject(fault);
         }
         world.run(1_000 * storm);
-        let judge = world.judge.lock();
-        let sum = |of: fn(&super::client::Guest) -> u64| world.guests.iter().map(of).sum();
+        let checker = world.checker.lock();
+        let sum = |of: fn(&super::client::SimClient) -> u64| world.clients.iter().map(of).sum();
         Run {
             seed,
             simulated_ms: world.now,
             processor_ms: kernel::processor_ms(),
-            digest: judge.digest(),
-            packets: judge.packets,
-            commits: judge.commits,
-            takeovers: judge.takeovers,
-            reservations: judge.reservations,
-            departures: judge.departures,
-            successors: judge.successors,
-            connects: sum(|guest| guest.connects),
-            answers: sum(|guest| guest.answers),
-            repeats: judge.repeats,
-            discontinuities: judge.discontinuities,
-            lost_entries: judge.lost_entries,
-            forfeited: sum(|guest| guest.forfeited),
+            digest: checker.digest(),
+            packets: checker.packets,
+            commits: checker.commits,
+            takeovers: checker.takeovers,
+            reservations: checker.reservations,
+            departures: checker.departures,
+            successors: checker.successors,
+            connects: sum(|client| client.connects),
+            answers: sum(|client| client.answers),
+            repeats: checker.repeats,
+            discontinuities: checker.discontinuities,
+            lost_entries: checker.lost_entries,
+            forfeited: sum(|client| client.forfeited),
             faults: world.counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
-            violations: judge
+            violations: checker
                 .violations
                 .iter()
                 .map(|violation| (format!("{:?}", violation.invariant), violation.to_string()))
@@ -99,18 +99,18 @@ impl Run {
     }
 
     pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("plain values have a form")
+        serde_json::to_string(self).expect("plain values are serializable")
     }
 
-    /// In a process of its own. A process that ends otherwise is a violation, too.
-    pub fn elsewhere(seed: u64, storm: u64, sabotage: Option<Sabotage>) -> Run {
-        // Also when the program was built anew meanwhile.
+    /// Runs a seed in a child process. An abnormal exit counts as a violation.
+    pub fn in_subprocess(seed: u64, storm: u64, defect: Option<Defect>) -> Run {
+        // This path works even if the program has been rebuilt since it started.
         let mut command = Command::new("/proc/self/exe");
         command.args([&seed.to_string(), "--alone", "--storm", &storm.to_string()]);
         command.args(["--profile", timing().raft.profile]);
-        match sabotage {
-            Some(Sabotage::Planted(fault)) => command.args(["--plant", &format!("{fault:?}")]),
-            Some(Sabotage::Mutant(mutant)) => command.env("PONTOON_MUTANT", (mutant as usize).to_string()),
+        match defect {
+            Some(Defect::Injected(fault)) => command.args(["--plant", &format!("{fault:?}")]),
+            Some(Defect::Mutant(mutant)) => command.env("PONTOON_MUTANT", (mutant as usize).to_string()),
             None => &mut command,
         };
         let output = command.stderr(Stdio::piped()).output();
@@ -123,7 +123,7 @@ impl Run {
         }
     }
 
-    /// Whether this invariant is the first that does not hold.
+    /// Returns whether the first violation is of `invariant`.
     pub fn breaks(&self, invariant: Invariant) -> bool {
         self.violations.first().is_some_and(|(found, _)| *found == format!("{invariant:?}"))
     }
@@ -149,7 +149,7 @@ impl Run {
         self.violations.extend(other.violations);
     }
 
-    /// What a long series must have seen, and this one has not: then it proves less than it seems to.
+    /// Returns the faults and events that a long series must cover but this one did not.
     fn missed(&self) -> Vec<String> {
         let mut missed = Vec::new();
         if self.faults.len() < Fault::KINDS {
@@ -157,9 +157,9 @@ impl Run {
         }
         for (what, count) in [
             ("a takeover", self.takeovers),
-            ("a further block", self.reservations),
+            ("an additional block", self.reservations),
             ("a node that has left", self.departures),
-            ("a node in the place of a dead one", self.successors),
+            ("a replacement of a dead node", self.successors),
             ("a discontinuity that lost entries", self.lost_entries),
         ] {
             if count == 0 {
@@ -171,33 +171,33 @@ impl Run {
 }
 
 impl Plan {
-    /// Runs all seeds and prints the totals, and of each that fails its violations. True when none does.
-    pub fn carry_out(self) -> bool {
+    /// Runs all seeds, and prints the totals and the violations of failing seeds. Returns whether all passed.
+    pub fn execute(self) -> bool {
         let Plan { from, seeds, twice, storm } = self;
-        let runs = side_by_side(processors(), from..from + seeds, |seed| self.run(seed));
+        let runs = parallel_map(processors(), from..from + seeds, |seed| self.run(seed));
         let failed = runs.iter().filter(|run| !run.violations.is_empty()).count();
         let mut total = Run::default();
         runs.into_iter().for_each(|run| total.add(run));
         println!("{seeds} seeds, {twice} of them twice, {failed} failed");
         println!("{total}");
-        let missed = if seeds * storm >= stretched(LONG_S) { total.missed() } else { Vec::new() };
+        let missed = if seeds * storm >= scaled(LONG_S) { total.missed() } else { Vec::new() };
         if !missed.is_empty() {
             println!("never seen: {}", missed.join(", "));
         }
         failed == 0 && missed.is_empty()
     }
 
-    /// One seed. That it fails is told at once: a series may take hours.
+    /// Runs one seed. Reports a failure immediately, because a series may take hours.
     fn run(self, seed: u64) -> Run {
         let Plan { from, twice, storm, .. } = self;
-        let mut run = Run::elsewhere(seed, storm, None);
-        if seed - from < twice && Run::elsewhere(seed, storm, None).digest != run.digest {
-            run.violations.push(("Replay".into(), "the second run of this seed was another one".into()));
+        let mut run = Run::in_subprocess(seed, storm, None);
+        if seed - from < twice && Run::in_subprocess(seed, storm, None).digest != run.digest {
+            run.violations.push(("Replay".into(), "the second run of this seed differed".into()));
         }
         if !run.violations.is_empty() {
             let replay = format!("cargo sim {seed} --storm {storm} --profile {}", timing().raft.profile);
             let violations: Vec<&str> = run.violations.iter().map(|(_, what)| what.as_str()).collect();
-            println!("seed {seed} fails; `{replay}` tells what happens\n  {}", violations.join("\n  "));
+            println!("seed {seed} fails; `{replay}` shows the events\n  {}", violations.join("\n  "));
         }
         run
     }
@@ -211,7 +211,8 @@ impl fmt::Display for Run {
         writeln!(f, "faults: {}", faults.join(", "))?;
         writeln!(
             f,
-            "{} packets to clients judged, {} entries, {} takeovers, {} further blocks, {} nodes left, {} replaced, {} connections, {} answers, {} packets came twice after a crash",
+            "{} packets to clients checked, {} entries, {} takeovers, {} additional blocks, {} nodes \
+             left, {} replaced, {} connections, {} replies, {} packets duplicated after a crash",
             self.packets,
             self.commits,
             self.takeovers,
@@ -229,7 +230,7 @@ impl fmt::Display for Run {
         )?;
         write!(
             f,
-            "{simulated:.3} simulated hours, {:.1} for each hour of a processor; {} violations",
+            "{simulated:.3} simulated hours, {:.1} per CPU hour; {} violations",
             simulated / processor.max(f64::MIN_POSITIVE),
             self.violations.len()
         )

@@ -1,6 +1,7 @@
-//! A certificate authority for tests: roots, authorities below them, and certificates with whatever a test wants in them.
+//! A certificate authority for tests: root CAs, intermediate CAs, and certificates with arbitrary contents.
 //!
-//! Everything is PEM, as an administrator has it. The tests of other crates include this file by its path.
+//! Certificates and keys are in PEM, as an administrator has them. The tests of other crates include this file by its
+//! path.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use rcgen::{
     RevokedCertParams, RsaKeySize, SanType, SerialNumber, date_time_ymd,
 };
 
-/// The kinds of keys that gateways and clients have.
+/// The key types of gateways and clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
     Rsa,
@@ -20,64 +21,65 @@ pub enum Key {
 }
 
 #[derive(Debug)]
-pub struct Authority {
+pub struct Ca {
     issuer: Issuer<'static, KeyPair>,
-    /// Its own certificate.
+    /// The CA's own certificate.
     pub certificate: String,
 }
 
 /// A certificate with its private key.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// With those between it and the root, where a test adds them.
+    /// The certificate, followed by any intermediates that a test appends.
     pub certificate: String,
     pub key: String,
 }
 
-impl Authority {
-    /// One that vouches for itself.
-    pub fn root(name: &str) -> Authority {
-        let (params, key) = (authority(name), generate(Key::P256));
+impl Ca {
+    /// Creates a self-signed root CA.
+    pub fn root(name: &str) -> Ca {
+        let (params, key) = (ca_params(name), generate(Key::P256));
         let certificate = params.self_signed(&key).expect("a root").pem();
-        Authority { issuer: Issuer::new(params, key), certificate }
+        Ca { issuer: Issuer::new(params, key), certificate }
     }
 
-    /// One that this one vouches for. `shape` may limit what it may do.
-    pub fn below(&self, name: &str, shape: impl FnOnce(&mut CertificateParams)) -> Authority {
-        let (mut params, key) = (authority(name), generate(Key::P384));
-        shape(&mut params);
-        let certificate = params.signed_by(&key, &self.issuer).expect("an authority").pem();
-        Authority { issuer: Issuer::new(params, key), certificate }
+    /// Creates an intermediate CA signed by this one. `customize` may add constraints.
+    pub fn intermediate(&self, name: &str, customize: impl FnOnce(&mut CertificateParams)) -> Ca {
+        let (mut params, key) = (ca_params(name), generate(Key::P384));
+        customize(&mut params);
+        let certificate = params.signed_by(&key, &self.issuer).expect("an intermediate CA").pem();
+        Ca { issuer: Issuer::new(params, key), certificate }
     }
 
-    /// A certificate that names its holder `common_name` and `names`: host names, user@host, or addresses.
+    /// Issues a certificate for `common_name` with the alternative `names`: host names, user@host, or addresses.
     pub fn issue(&self, common_name: &str, names: &[&str], key: Key) -> Issued {
         self.issue_with(common_name, names, key, |_| {})
     }
 
-    /// The same; `shape` may change everything in it.
+    /// Like `issue`; `customize` may change any parameter.
     pub fn issue_with(
         &self,
         common_name: &str,
         names: &[&str],
         key: Key,
-        shape: impl FnOnce(&mut CertificateParams),
+        customize: impl FnOnce(&mut CertificateParams),
     ) -> Issued {
         let key = generate(key);
-        let mut params = named(common_name);
-        params.subject_alt_names = names.iter().map(|name| alternative(name)).collect();
-        shape(&mut params);
+        let mut params = params_for(common_name);
+        params.subject_alt_names = names.iter().map(|name| subject_alt_name(name)).collect();
+        customize(&mut params);
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
         Issued { certificate, key: key.serialize_pem() }
     }
 
-    /// The same with a serial number that a revocation list can name.
+    /// Like `issue`, with a serial number that a CRL can list.
     pub fn issue_numbered(&self, common_name: &str, names: &[&str], serial: u64) -> Issued {
-        let shape = |params: &mut CertificateParams| params.serial_number = Some(SerialNumber::from(serial));
-        self.issue_with(common_name, names, Key::P256, shape)
+        let customize =
+            |params: &mut CertificateParams| params.serial_number = Some(SerialNumber::from(serial));
+        self.issue_with(common_name, names, Key::P256, customize)
     }
 
-    /// A revocation list in DER with these serial numbers. `valid`: seconds since 1970.
+    /// Returns a DER CRL with these serial numbers. `valid` is (thisUpdate, nextUpdate) in seconds since 1970.
     pub fn revoke(&self, serials: &[u64], valid: (u64, u64)) -> Vec<u8> {
         let at = |seconds: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
         let revoked = |serial: &u64| RevokedCertParams {
@@ -94,7 +96,7 @@ impl Authority {
             revoked_certs: serials.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        params.signed_by(&self.issuer).expect("a list").der().to_vec()
+        params.signed_by(&self.issuer).expect("a CRL").der().to_vec()
     }
 
     pub fn issuer(&self) -> &Issuer<'static, KeyPair> {
@@ -102,14 +104,14 @@ impl Authority {
     }
 }
 
-fn authority(name: &str) -> CertificateParams {
-    let mut params = named(name);
+fn ca_params(name: &str) -> CertificateParams {
+    let mut params = params_for(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
-fn named(common_name: &str) -> CertificateParams {
+fn params_for(common_name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "Example");
@@ -118,7 +120,7 @@ fn named(common_name: &str) -> CertificateParams {
     params
 }
 
-fn alternative(name: &str) -> SanType {
+fn subject_alt_name(name: &str) -> SanType {
     let text = || name.try_into().expect("ASCII");
     match name.parse() {
         Ok(address) => SanType::IpAddress(address),

@@ -9,17 +9,18 @@ use crate::ensure;
 use crate::support::outcome::{Context, Result};
 use crate::support::{exec, root};
 
-/// Whether the testbed, and what it builds, has fault injection. A release `pontoon` does not compile with it.
+/// Whether the testbed and the programs that it builds have fault injection. A release `pontoon` does not compile with
+/// it.
 pub const FAULTS: bool = cfg!(all(feature = "faults", debug_assertions));
 
-/// `cargo ARGUMENTS` in the workspace's directory.
+/// Returns `cargo ARGUMENTS`, set to run in the workspace's directory.
 pub fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(arguments).current_dir(root());
     command
 }
 
-/// `cargo VERB ARGUMENTS` for all crates.
+/// Returns `cargo VERB ARGUMENTS` for all crates.
 pub fn workspace(verb: &str, arguments: &[&str]) -> Command {
     let mut command = command(&[verb, "--workspace"]);
     if FAULTS {
@@ -29,7 +30,7 @@ pub fn workspace(verb: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs the command with inherited output; an error unless it succeeds.
+/// Runs the command with inherited output. Fails unless it succeeds.
 pub fn run(command: &mut Command) -> Result {
     let status = command.status().context("cargo")?;
     match status.success() {
@@ -58,7 +59,7 @@ pub struct TestProgram {
 }
 
 impl TestProgram {
-    /// The command that runs it in its package's directory, as `cargo test` does.
+    /// Returns the command that runs it in its package's directory, as `cargo test` does.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.path);
         command.current_dir(&self.package).env("CARGO_MANIFEST_DIR", &self.package);

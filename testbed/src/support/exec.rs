@@ -1,4 +1,4 @@
-//! Other programs: short ones that must succeed, and long ones that must end when we drop them.
+//! Runs external programs: short commands that must succeed, and daemons that are killed on drop.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::outcome::{Context, Result, Stop};
 
-/// Runs to the end and gives standard output; anything but success is an error with what the program said.
+/// Runs a command and returns its standard output. A failure is an error that includes the program's output.
 pub fn run(command: &mut Command) -> Result<String> {
     let shown = show(command);
     let output = command.stdin(Stdio::null()).output().context(&shown)?;
@@ -22,36 +22,36 @@ fn succeed(shown: &str, output: &Output) -> Result<String> {
         return Ok(stdout);
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(Stop::Failed(format!("`{shown}` ended with {}: {}{}", output.status, stderr.trim(), stdout.trim())))
+    Err(Stop::Failed(format!("`{shown}` exited with {}: {}{}", output.status, stderr.trim(), stdout.trim())))
 }
 
-/// Waits until what others have written is on the disk. The kernel begins with the output of a build half a minute after
-/// it, and an fsync of a log then waits for all of it: ten seconds were seen, in which no cluster commits anything.
+/// Flushes all dirty pages to disk. Otherwise the kernel starts writing a build's output 30 s later, and a log fsync
+/// waits for all of it: this has stalled a cluster's commits for ten seconds.
 pub fn settle_disk() {
     rustix::fs::sync();
 }
 
-/// The command as one line, for messages.
+/// Formats the command as one line, for messages.
 pub fn show(command: &Command) -> String {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
     words.extend(command.get_args().map(|word| word.to_string_lossy().into_owned()));
     words.join(" ")
 }
 
-/// This program's own path. A test run may have built it anew meanwhile: the kernel then calls our file deleted, and
-/// its successor stands in the same place.
+/// Returns this program's path. If a test run has rebuilt it meanwhile, the kernel marks the old file as deleted and
+/// the new one has the same path.
 pub fn own_program() -> Result<PathBuf> {
     let own = std::env::current_exe().context("the path of this program")?;
     let name = own.to_string_lossy();
     Ok(name.strip_suffix(" (deleted)").map_or(own.clone(), PathBuf::from))
 }
 
-/// True when the program can be found.
+/// Returns whether the program can be found.
 pub fn installed(program: &str) -> bool {
     find(program).is_some()
 }
 
-/// Where a program is; also looks where a user's path seldom goes.
+/// Finds a program in `PATH` or in the usual system directories.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders =
@@ -59,7 +59,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
     folders.map(|folder| folder.join(program)).find(|candidate| candidate.is_file())
 }
 
-/// Skips the test by name when a program is missing.
+/// Skips the test if the program is missing.
 pub fn require(program: &str) -> Result {
     match installed(program) {
         true => Ok(()),
@@ -67,7 +67,7 @@ pub fn require(program: &str) -> Result {
     }
 }
 
-/// A program that runs until it is stopped, its output in a file. Killed and reaped on drop.
+/// A background process with its output in a file. Killed and reaped on drop.
 #[derive(Debug)]
 pub struct Daemon {
     child: Child,
@@ -75,7 +75,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts it with both outputs appended to `log`.
+    /// Starts the process with stdout and stderr appended to `log`.
     pub fn start(command: &mut Command, log: &Path) -> Result<Daemon> {
         let shown = show(command);
         let file = File::options().create(true).append(true).open(log).context(log.display())?;
@@ -96,37 +96,38 @@ impl Daemon {
         std::fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// An error with the end of its log when it has ended by itself.
+    /// Fails with the end of the log if the process has exited.
     pub fn still_running(&mut self) -> Result {
         match self.child.try_wait()? {
             None => Ok(()),
-            Some(status) => {
-                Err(Stop::Failed(format!("it ended with {status}; its log ends:\n{}", tail(&self.log(), 15))))
-            }
+            Some(status) => Err(Stop::Failed(format!(
+                "the process exited with {status}; end of its log:\n{}",
+                tail(&self.log(), 15)
+            ))),
         }
     }
 
-    /// Whether it has ended by itself and waits to be reaped.
-    pub fn has_ended(&self) -> bool {
+    /// Returns whether the process has exited and is waiting to be reaped.
+    pub fn has_exited(&self) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).unwrap_or_default();
         stat.rsplit_once(") ").is_none_or(|(_, state)| state.starts_with(['Z', 'X']))
     }
 
-    /// SIGKILL, as a crash would; returns when it is gone.
+    /// Simulates a crash with SIGKILL, and waits for the exit.
     pub fn kill(&mut self) -> Result {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// SIGTERM, and waits for the end; SIGKILL after the limit is an error.
+    /// Sends SIGTERM and waits for the exit. After `limit`, sends SIGKILL and fails.
     pub fn stop(&mut self, limit: Duration) -> Result<std::process::ExitStatus> {
         signal(self.pid(), Signal::TERM)?;
-        self.wait_end(limit)
+        self.wait_exit(limit)
     }
 
-    /// Waits for the end; SIGKILL after the limit is an error.
-    pub fn wait_end(&mut self, limit: Duration) -> Result<std::process::ExitStatus> {
+    /// Waits for the exit. After `limit`, sends SIGKILL and fails.
+    pub fn wait_exit(&mut self, limit: Duration) -> Result<std::process::ExitStatus> {
         let start = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait()? {
@@ -134,18 +135,18 @@ impl Daemon {
             }
             if start.elapsed() > limit {
                 self.kill()?;
-                return Err(Stop::Failed(format!("it did not end within {limit:?}")));
+                return Err(Stop::Failed(format!("the process did not exit within {limit:?}")));
             }
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Resident memory in KiB.
+    /// Returns the resident memory in KiB.
     pub fn resident_kib(&self) -> Result<u64> {
         resident_kib(self.pid())
     }
 
-    /// User and system time so far, in seconds.
+    /// Returns the user and system CPU time in seconds.
     pub fn cpu_seconds(&self) -> Result<f64> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))?;
         let after_name = stat.rsplit_once(") ").context("no name in stat")?.1;
@@ -157,13 +158,13 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // Both fail only when it has ended already.
+        // Both fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Resident memory of a process in KiB.
+/// Returns the resident memory of a process in KiB.
 pub fn resident_kib(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
@@ -175,7 +176,7 @@ pub fn signal(pid: u32, signal: Signal) -> Result {
     kill_process(pid, signal).context("signal")
 }
 
-/// The last lines of a text.
+/// Returns the last `lines` lines of `text`.
 pub fn tail(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")

@@ -1,7 +1,8 @@
-//! Keys of SAs that were exported for a second opinion (TV-5), and where they come from.
+//! SA keys for independent verification of captures (TV-5), and their sources.
 //!
-//! The client's own log: charon prints every key at log level 4. So nothing in the gateway has to be able to tell its
-//! keys (I12), and the keys come from code that is not ours. A second source is a file with a line per SA direction:
+//! The main source is the client's log: charon prints every key at log level 4. So the gateway need not export its keys
+//! (I12), and the keys come from an independent implementation. A second source is a file with one line per SA
+//! direction:
 //!
 //! ```text
 //!   ike <spi_i> <spi_r> <suite> <sk_ei> <sk_er> <sk_ai or -> <sk_ar or ->
@@ -24,7 +25,7 @@ pub struct IkeKeys {
     pub sk_ar: String,
 }
 
-/// The keys of one direction of a child SA.
+/// The keys of one direction of a Child SA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EspKeys {
     pub spi: String,
@@ -73,8 +74,8 @@ pub fn read(text: &str) -> Result<Keys> {
 
 /// Finds the keys in the log of a charon that initiated every exchange in it (`Settings::log_keys`).
 ///
-/// The log names no SPIs for IKE keys, so `spis` lists the IKE SAs in the order of their making. A key may be printed
-/// among lines of other threads; the thread number in front keeps them apart.
+/// The log has no SPIs for IKE keys, so `spis` lists the IKE SAs in order of creation. Lines of other threads may be
+/// interleaved with a key; the thread number prefix separates them.
 pub fn from_charon(log: &str, spis: &[(String, String)], ike_suite: &str, esp_suite: &str) -> Result<Keys> {
     let lines: Vec<Line<'_>> = log.lines().filter_map(Line::read).collect();
     let dumps = |name: &str| -> Result<Vec<String>> {
@@ -100,7 +101,7 @@ pub fn from_charon(log: &str, spis: &[(String, String)], ike_suite: &str, esp_su
     }
     let encryption = (dumps("encryption initiator key =>")?, dumps("encryption responder key =>")?);
     let integrity = (dumps("integrity initiator key =>")?, dumps("integrity responder key =>")?);
-    // What comes in was sealed by the responder, for we initiated.
+    // charon initiated, so its inbound SA uses the responder's keys.
     let inbound = spis_after(&lines, "adding inbound ESP SA");
     let outbound = spis_after(&lines, "adding outbound ESP SA");
     let esp = |spis: &[String], encryption: &[String], integrity: &[String]| -> Result<Vec<EspKeys>> {
@@ -120,7 +121,7 @@ pub fn from_charon(log: &str, spis: &[(String, String)], ike_suite: &str, esp_su
     Ok(keys)
 }
 
-/// What charon calls the keys that it prints.
+/// The labels of the keys in charon's log.
 const NAMES: [&str; 8] = [
     "Sk_ei secret =>",
     "Sk_er secret =>",
@@ -132,7 +133,7 @@ const NAMES: [&str; 8] = [
     "integrity responder key =>",
 ];
 
-/// Every key in the log of a charon, whatever SA it is of, with its name: for a search.
+/// Returns every key in a charon log with its label, for a leak search.
 pub fn all_in(log: &str) -> Result<Vec<(String, Vec<u8>)>> {
     let lines: Vec<Line<'_>> = log.lines().filter_map(Line::read).collect();
     let mut keys = Vec::new();
@@ -147,7 +148,7 @@ pub fn all_in(log: &str) -> Result<Vec<(String, Vec<u8>)>> {
     Ok(keys)
 }
 
-/// A line of the log: who wrote it, and what.
+/// A log line with the thread that wrote it.
 #[derive(Clone, Copy, Debug)]
 struct Line<'a> {
     thread: &'a str,
@@ -162,7 +163,8 @@ impl<'a> Line<'a> {
     }
 }
 
-/// The octets of a dump: `NAME => COUNT bytes @ ...`, then lines `OFFSET: XX XX ...  text` of the same thread.
+/// Returns a dump as hex. Its format is `NAME => COUNT bytes @ ...`, then lines `OFFSET: XX XX ...  text` of the same
+/// thread.
 fn dump(lines: &[Line<'_>]) -> Result<String> {
     let (first, rest) = lines.split_first().context("an empty log")?;
     let count =
@@ -179,11 +181,11 @@ fn dump(lines: &[Line<'_>]) -> Result<String> {
     }
     match octets.len() == 2 * count && octets.bytes().all(|c| c.is_ascii_hexdigit()) {
         true => Ok(octets.to_lowercase()),
-        false => Err(format!("a dump of {count} octets is damaged: {octets}").into()),
+        false => Err(format!("a dump of {count} bytes is damaged: {octets}").into()),
     }
 }
 
-/// The SPIs named in the line after each announcement.
+/// Returns the SPI in the line after each `announcement`.
 fn spis_after(lines: &[Line<'_>], announcement: &str) -> Vec<String> {
     let starts = lines.iter().enumerate().filter(|(_, line)| line.text.starts_with(announcement));
     starts
@@ -217,7 +219,7 @@ mod tests {
 ";
 
     #[test]
-    fn keys_of_a_client_log() {
+    fn keys_are_parsed_from_charon_log() {
         let spis = [("aa".to_owned(), "bb".to_owned())];
         let keys = from_charon(LOG, &spis, "aes128gcm16", "aes256gcm16").unwrap();
         assert_eq!(keys.ike[0].sk_ei, "1336b6a117c2a6d09b57cb1857e3cd334998bfc4");
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_file() {
+    fn keys_are_parsed_from_file() {
         let keys = read("ike aa bb aes128gcm16 01 02 - -\nesp 00000100 aes128-sha256 03 04\n").unwrap();
         assert_eq!(keys.ike[0].sk_ai, "");
         assert_eq!(keys.esp[0].integrity, "04");

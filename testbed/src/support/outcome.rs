@@ -1,24 +1,24 @@
-//! How a scenario ends: done, failed with a sentence, or skipped with the reason.
+//! The outcome of a scenario: passed, failed with a message, or skipped with a reason.
 //!
-//! A skip is never silent: it carries what was missing, and `verify` prints it by name. What is broken stays broken: a
-//! machine that stood still may excuse what came late, but never what must not happen at all.
+//! A skip always names the missing prerequisite, and `verify` prints it. A host stall may excuse a missed deadline, but
+//! never a violated invariant.
 
 use std::fmt;
 
-/// Why a scenario did not pass.
+/// The reason why a scenario did not pass.
 #[derive(Debug)]
 pub enum Stop {
-    /// Something is wrong with what is tested, or with the test.
+    /// A failure of the product or of the test itself.
     Failed(String),
-    /// An invariant (DESIGN, 2) does not hold.
+    /// An invariant is violated.
     Broken(String),
-    /// This machine lacks what the test needs.
+    /// The host lacks a prerequisite of the test.
     Skipped(String),
 }
 
 pub type Result<T = ()> = std::result::Result<T, Stop>;
 
-/// Adds what was being done to an error.
+/// Adds context to an error.
 pub trait Context<T> {
     fn context(self, what: impl fmt::Display) -> Result<T>;
 }
@@ -67,7 +67,7 @@ impl From<&str> for Stop {
     }
 }
 
-/// Ends the scenario with a sentence unless the condition holds.
+/// Fails the scenario with a formatted message unless the condition holds.
 #[macro_export]
 macro_rules! ensure {
     ($condition:expr, $($sentence:tt)+) => {

@@ -3,9 +3,9 @@
 use std::panic::resume_unwind;
 use std::sync::Mutex;
 
-/// Does `work` for each of `all`, so many at a time; gives the results in any order.
-pub fn side_by_side<T, R: Send>(
-    at_once: usize,
+/// Runs `work` on each item, `concurrency` at a time. Returns the results in any order.
+pub fn parallel_map<T, R: Send>(
+    concurrency: usize,
     all: impl Iterator<Item = T> + Send,
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<R> {
@@ -13,12 +13,12 @@ pub fn side_by_side<T, R: Send>(
     let next = || left.lock().ok()?.next();
     let lane = || std::iter::from_fn(next).map(&work).collect::<Vec<R>>();
     std::thread::scope(|scope| {
-        let lanes: Vec<_> = (0..at_once).map(|_| scope.spawn(lane)).collect();
+        let lanes: Vec<_> = (0..concurrency).map(|_| scope.spawn(lane)).collect();
         lanes.into_iter().flat_map(|lane| lane.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
     })
 }
 
-/// How many this process may use.
+/// Returns the number of CPUs available to this process.
 pub fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

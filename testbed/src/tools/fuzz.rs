@@ -1,11 +1,11 @@
 //! `cargo fuzz-all`: libFuzzer on each entry point of `*/fuzz/entry.rs`, one after the other.
 //!
 //! ```text
-//!   CRATE/fuzz/corpus/NAME ──> fuzzer ──> what reaches new code: beside the build, for the next run
-//!             ^────────────────────┴───── what panics or hangs: `cargo verify` fails until it is mended
+//!   CRATE/fuzz/corpus/NAME ──> fuzzer ──> inputs with new coverage: kept in the build directory for the next run
+//!             ^────────────────────┴───── inputs that panic or hang: `cargo verify` fails until the bug is fixed
 //! ```
 //!
-//! It needs a C++ compiler, and no other Rust than that of everything else.
+//! Requires a C++ compiler, but no special Rust toolchain.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,27 +14,27 @@ use crate::ensure;
 use crate::support::outcome::{Context, Result};
 use crate::support::{cargo, exec, root};
 
-/// Runs the targets of these names, or all, so many seconds each. True when nothing was found.
+/// Runs the named targets, or all, for `seconds` each. Returns true if nothing was found.
 pub fn run(names: &[String], seconds: u32) -> Result<bool> {
     let mut targets = Vec::new();
-    for part in ["ipsec", "raft", "node"] {
-        for corpus in std::fs::read_dir(root().join(part).join("fuzz/corpus"))? {
+    for package in ["ipsec", "raft", "node"] {
+        for corpus in std::fs::read_dir(root().join(package).join("fuzz/corpus"))? {
             let corpus = corpus?;
             targets.push((corpus.file_name().to_string_lossy().into_owned(), corpus.path()));
         }
     }
     targets.sort();
     let known: Vec<&String> = targets.iter().map(|(name, _)| name).collect();
-    ensure!(names.iter().all(|name| known.contains(&name)), "{known:?} are what there is");
+    ensure!(names.iter().all(|name| known.contains(&name)), "unknown target; available: {known:?}");
     let mut build =
         cargo::command(&["build", "--quiet", "--workspace", "--bin", "fuzz", "--features", "node/fuzz"]);
     build.env("RUSTC_WORKSPACE_WRAPPER", root().join("node/fuzz/instrument"));
     ensure!(build.status().context("cargo")?.success(), "the fuzzer does not build");
-    let mut well = true;
+    let mut passed = true;
     for (name, corpus) in targets.iter().filter(|(name, _)| names.is_empty() || names.contains(name)) {
-        well &= fuzz(name, corpus, seconds)?;
+        passed &= fuzz(name, corpus, seconds)?;
     }
-    Ok(well)
+    Ok(passed)
 }
 
 fn fuzz(name: &str, corpus: &Path, seconds: u32) -> Result<bool> {

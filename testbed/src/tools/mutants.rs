@@ -1,11 +1,11 @@
-//! `cargo mutate`: each rule of the protocol is left out once (`ipsec::mutants`), and the test that watches it must fail.
+//! `cargo mutate`: disables each protocol rule in turn (`ipsec::mutants`); the test that covers it must fail.
 //!
 //! ```text
-//!   build once, with the feature ─> all of these tests pass ─> a process a mutant: its test fails, or it lives
+//!   build once, with the feature ─> all of these tests pass ─> one process per mutant: its test fails, or it survives
 //! ```
 //!
-//! A mutant that lives is a hole in the tests, and is named. `cargo sim --mutants` shows the same ones to the judges of
-//! whole clusters.
+//! A surviving mutant is a gap in the tests, and is reported by name. `cargo sim --mutants` runs the same mutants
+//! against the simulation's checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,78 +18,72 @@ use crate::support::cargo;
 use crate::support::cargo::TestProgram;
 use crate::support::exec::Daemon;
 use crate::support::outcome::{Context, Result};
-use crate::support::parallel::side_by_side;
+use crate::support::parallel::parallel_map;
 
-/// What must notice: a test program, by the name of its target, and a test in it.
-type Watcher = (&'static str, &'static str);
+/// The test that must detect a mutant: the target name of a test program, and a test in it.
+type KillingTest = (&'static str, &'static str);
 
-/// In the order of their numbers.
-const WATCHED: [(Mutant, Watcher); 16] = [
+/// Each mutant with its test, in numerical order.
+const MUTANT_TESTS: [(Mutant, KillingTest); 16] = [
     (Mutant::OldBlock, ("raft", "state::tests::random::histories")),
     (Mutant::OldEpoch, ("raft", "state::tests::rules::guards_name_segment_epoch_and_incarnation")),
     (Mutant::EarlyFlush, ("crash_points", "a_loss_of_power_at_any_point_loses_nothing_acknowledged")),
     (Mutant::LostVote, ("crash_points", "a_loss_of_power_at_any_point_loses_nothing_acknowledged")),
-    (
-        Mutant::LateLease,
-        ("node", "pulse::tests::a_lease_counts_from_the_sending_of_what_a_majority_acknowledged"),
-    ),
-    (Mutant::EarlyReply, ("cluster", "no_reply_is_opened_for_what_does_not_count")),
+    (Mutant::LateLease, ("node", "pulse::tests::lease_counts_from_send_time_of_acknowledged_probe")),
+    (Mutant::EarlyReply, ("cluster", "refused_change_does_not_open_reply")),
     (Mutant::OtherReply, ("engine", "window::a_lost_reply_is_repeated_octet_for_octet")),
-    (Mutant::EmptyWindow, ("ipsec", "esp::tests::owning::a_new_owner_takes_nothing_in_that_was_marked")),
-    (
-        Mutant::LostDelete,
-        ("raft", "state::tests::sas::what_has_ended_does_not_begin_again_while_its_messages_may_be_about"),
-    ),
+    (Mutant::EmptyWindow, ("ipsec", "esp::tests::owning::new_owner_rejects_packets_up_to_checkpoint")),
+    (Mutant::LostDelete, ("raft", "state::tests::sas::tombstone_prevents_spi_reuse")),
     (Mutant::EarlyPurge, ("cluster", "ten_thousand_proposals_survive_a_snapshot_a_purge_and_a_restart")),
-    (
-        Mutant::OldNode,
-        ("raft", "state::tests::tokens::a_newcomer_takes_the_place_of_a_dead_member_in_one_step"),
-    ),
+    (Mutant::OldNode, ("raft", "state::tests::tokens::join_replaces_dead_member_atomically")),
     (Mutant::AnyOrder, ("raft", "state::tests::random::histories")),
-    (Mutant::NoPreVote, ("raft", "glue::three::a_cut_off_follower_does_not_raise_the_term")),
-    (Mutant::InClear, ("node", "datapath::tests::what_has_no_sa_stays_inside")),
-    (Mutant::Unsorted, ("node", "lease::tests::the_lease_counts_from_the_majority_th_newest_sending")),
-    (Mutant::NeverAside, ("raft", "glue::three::a_leader_that_hears_nobody_steps_aside")),
+    (Mutant::NoPreVote, ("raft", "glue::three::partitioned_follower_does_not_raise_term")),
+    (Mutant::InClear, ("node", "datapath::tests::packets_without_sa_are_dropped")),
+    (Mutant::Unsorted, ("node", "lease::tests::lease_starts_at_newest_heartbeat_acked_by_majority")),
+    (Mutant::NeverAside, ("raft", "glue::three::leader_without_acknowledgements_steps_down")),
 ];
 
-/// At a time: some of them wait more than they work.
-const AT_ONCE: usize = 4;
-/// For the longest of them many times over.
-const WITHIN: Duration = Duration::from_secs(180);
+/// Number of parallel runs. Some of the tests mostly wait.
+const CONCURRENCY: usize = 4;
+/// Many times the duration of the slowest test.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// How a test program ends when a test has failed.
-const A_TEST_FAILED: Option<i32> = Some(101);
+/// Exit code of a test program when a test has failed.
+const TEST_FAILED: Option<i32> = Some(101);
 
-/// Builds the tests, and wants every mutant to be noticed.
+/// Builds the tests and checks that every mutant is detected.
 pub fn run() -> Result {
     ensure!(cargo::FAULTS, "mutants need a debug build with the feature `faults`; run `cargo mutate`");
-    hunt(&cargo::build_tests()?)
+    run_with(&cargo::build_tests()?)
 }
 
 /// As [`run`], with test programs that are already built.
-pub fn hunt(programs: &[TestProgram]) -> Result {
-    let dir = tempfile::tempdir().context("temporary folder")?;
-    let mut watchers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (_, (program, test)) in WATCHED {
-        watchers.entry(program).or_default().insert(test);
+pub fn run_with(programs: &[TestProgram]) -> Result {
+    let dir = tempfile::tempdir().context("temporary directory")?;
+    let mut tests_by_program: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for (_, (program, test)) in MUTANT_TESTS {
+        tests_by_program.entry(program).or_default().insert(test);
     }
-    for (program, tests) in watchers {
+    for (program, tests) in tests_by_program {
         let tests: Vec<&str> = tests.into_iter().collect();
-        let ended = Trial { program, tests: &tests, mutant: None }.run(programs, dir.path())?;
-        ensure!(ended.code == Some(0), "without any mutant not all pass of {tests:?}\n{}", ended.output);
+        let result = Trial { program, tests: &tests, mutant: None }.run(programs, dir.path())?;
+        ensure!(result.code == Some(0), "{tests:?} do not all pass without a mutant\n{}", result.output);
     }
-    let hunts =
-        side_by_side(AT_ONCE, WATCHED.into_iter(), |(mutant, (program, test))| -> Result<Option<String>> {
-            let ended = Trial { program, tests: &[test], mutant: Some(mutant) }.run(programs, dir.path())?;
+    let results = parallel_map(
+        CONCURRENCY,
+        MUTANT_TESTS.into_iter(),
+        |(mutant, (program, test))| -> Result<Option<String>> {
+            let result = Trial { program, tests: &[test], mutant: Some(mutant) }.run(programs, dir.path())?;
             let name = format!("M{} {mutant:?}", mutant as usize);
-            if ended.code != A_TEST_FAILED {
+            if result.code != TEST_FAILED {
                 return Ok(Some(format!("{name} (by {test})")));
             }
-            println!("   {name:<16} is noticed by {test}");
+            println!("   {name:<16} is detected by {test}");
             Ok(None)
-        });
-    let alive: Vec<String> = hunts.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
-    ensure!(alive.is_empty(), "not noticed: {}", alive.join(", "));
+        },
+    );
+    let survivors: Vec<String> = results.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
+    ensure!(survivors.is_empty(), "not detected: {}", survivors.join(", "));
     Ok(())
 }
 
@@ -100,13 +94,13 @@ struct Trial<'a> {
     mutant: Option<Mutant>,
 }
 
-struct Ended {
+struct TrialResult {
     code: Option<i32>,
     output: String,
 }
 
 impl Trial<'_> {
-    fn run(&self, programs: &[TestProgram], dir: &Path) -> Result<Ended> {
+    fn run(&self, programs: &[TestProgram], dir: &Path) -> Result<TrialResult> {
         let program = programs.iter().find(|program| program.name == self.program);
         let program = program.context(format!("cargo built no {}", self.program))?;
         let number = self.mutant.map_or(0, |mutant| mutant as usize);
@@ -114,11 +108,12 @@ impl Trial<'_> {
         command.arg("--exact").args(self.tests).env("PONTOON_MUTANT", number.to_string());
         let log = dir.join(format!("{}-{number}", self.program));
         let mut daemon = Daemon::start(&mut command, &log)?;
-        let status = daemon.wait_end(WITHIN).context(format!("{:?} under {:?}", self.tests, self.mutant))?;
+        let status =
+            daemon.wait_exit(TIMEOUT).context(format!("{:?} under {:?}", self.tests, self.mutant))?;
         let output = daemon.log();
         let all = format!("running {} test", self.tests.len());
-        ensure!(output.contains(&all), "{} has not all of {:?}", self.program, self.tests);
-        Ok(Ended { code: status.code(), output })
+        ensure!(output.contains(&all), "{} lacks some of the tests {:?}", self.program, self.tests);
+        Ok(TrialResult { code: status.code(), output })
     }
 }
 
@@ -127,8 +122,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_is_there_once() {
-        let numbers: Vec<usize> = WATCHED.iter().map(|(mutant, _)| *mutant as usize).collect();
-        assert_eq!(numbers, (1..=WATCHED.len()).collect::<Vec<_>>());
+    fn each_mutant_is_listed_once_in_order() {
+        let numbers: Vec<usize> = MUTANT_TESTS.iter().map(|(mutant, _)| *mutant as usize).collect();
+        assert_eq!(numbers, (1..=MUTANT_TESTS.len()).collect::<Vec<_>>());
     }
 }

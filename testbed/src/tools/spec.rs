@@ -1,16 +1,16 @@
-//! Which requirement has code, which has a test: `cargo spec`.
+//! `cargo spec`: shows which requirements have code and tests.
 //!
-//! The ledger is `ipsec/spec/*.toml`: our own list of requirements in our own words.
+//! The ledger is `ipsec/spec/*.toml`: the project's paraphrased list of requirements.
 //!
 //! ```text
 //!   [[requirement]]
 //!   id = "IK-42"  section = "RFC 7296, 2.9"  strength = "MUST"  text = "..."  state = "done"
-//!   state = "later", "exception" or "not-applicable" wants a `reason`
+//!   state = "later", "exception" or "not-applicable" requires a `reason`
 //! ```
 //!
-//! Sources name them: `//= IK-42` above the code that does it, `//= test IK-42` above the test that fails when it is
-//! broken. The command fails on an unknown id, on a row without a state, on a row out of scope without a reason, and
-//! on a MUST in scope without code or without a test.
+//! Sources reference them with `//= IK-42` above the implementation, and `//= test IK-42` above the test that fails
+//! when it is broken. The command fails on an unknown ID, a row without a state, an out-of-scope row without a reason,
+//! and an in-scope MUST without code or without a test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -41,10 +41,10 @@ pub struct Requirement {
     pub reason: String,
 }
 
-/// The states that put a row out of scope, with a reason.
+/// The states that put a row out of scope. They require a reason.
 const OUT_OF_SCOPE: [&str; 3] = ["later", "exception", "not-applicable"];
 
-/// What was found.
+/// The requirements, the files that reference them, and the problems found.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
     pub requirements: Vec<Requirement>,
@@ -53,7 +53,7 @@ pub struct Coverage {
     pub faults: Vec<String>,
 }
 
-/// Reads ledger and sources of the workspace at `root`.
+/// Reads the ledger and the sources of the workspace at `root`.
 pub fn cover(root: &Path) -> Result<Coverage> {
     let mut coverage = Coverage::default();
     let mut ledgers: Vec<PathBuf> = Vec::new();
@@ -72,7 +72,7 @@ pub fn cover(root: &Path) -> Result<Coverage> {
         let short = path.strip_prefix(root).unwrap_or(&path).to_owned();
         coverage.take_annotations(&short, &text);
     }
-    coverage.judge();
+    coverage.validate();
     Ok(coverage)
 }
 
@@ -89,7 +89,7 @@ impl Coverage {
         }
     }
 
-    fn judge(&mut self) {
+    fn validate(&mut self) {
         let mut known = BTreeSet::new();
         for row in &self.requirements {
             if !known.insert(row.id.as_str()) {
@@ -125,7 +125,7 @@ impl Coverage {
         }
     }
 
-    /// A table by the kind of requirement, and, where asked for, every row.
+    /// Returns a table of totals by kind of requirement, preceded by all rows if `every_row` is set.
     pub fn table(&self, every_row: bool) -> String {
         let mut out = String::new();
         if every_row {
@@ -170,12 +170,12 @@ impl Requirement {
     }
 }
 
-/// Written apart, so that this file's own text is no annotation.
+/// Split in two, so that this file's own text is not an annotation.
 const MARK: &str = concat!("//", "= ");
 
-/// All files of a kind below a folder, sorted; none when there is no folder.
-pub fn files_below(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) -> Result {
-    let Ok(entries) = std::fs::read_dir(folder) else { return Ok(()) };
+/// Appends all files with `extension` below `dir` to `found`, sorted. A missing directory has none.
+pub fn files_below(dir: &Path, extension: &str, found: &mut Vec<PathBuf>) -> Result {
+    let Ok(entries) = std::fs::read_dir(dir) else { return Ok(()) };
     let mut paths: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     paths.sort();
     for path in paths {
@@ -194,16 +194,16 @@ pub fn files_below(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) -> 
 mod tests {
     use super::*;
 
-    fn judged(ledger: &str, source: &str) -> Vec<String> {
+    fn faults_of(ledger: &str, source: &str) -> Vec<String> {
         let ledger: Ledger = toml::from_str(ledger).unwrap();
         let mut coverage = Coverage { requirements: ledger.requirement, ..Coverage::default() };
         coverage.take_annotations(Path::new("a.rs"), source);
-        coverage.judge();
+        coverage.validate();
         coverage.faults
     }
 
     #[test]
-    fn faults_of_ledger_and_sources() {
+    fn validate_reports_ledger_and_source_faults() {
         let row = |more: &str| {
             format!(
                 "[[requirement]]\nid = \"IK-1\"\nsection = \"3.1\"\nstrength = \"MUST\"\ntext = \"t\"\n{more}"
@@ -220,7 +220,7 @@ mod tests {
             ("state = \"later\"\nreason = \"next issue\"", "", None),
             ("state = \"done\"", &format!("{both}{MARK}IK-2\n"), Some("not in the ledger")),
         ] {
-            let faults = judged(&row(state), source);
+            let faults = faults_of(&row(state), source);
             match fault {
                 None => assert_eq!(faults, Vec::<String>::new(), "{state}"),
                 Some(fault) => assert!(faults.len() == 1 && faults[0].contains(fault), "{state}: {faults:?}"),

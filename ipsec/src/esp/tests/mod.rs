@@ -1,4 +1,4 @@
-//! Two tables and the packets between them: what leaves one side and is accepted, or not, by the other.
+//! Tests two tables against each other: one seals packets, the other accepts or drops them.
 
 use std::sync::Arc;
 
@@ -23,8 +23,9 @@ const OURS: ChildSpi = ChildSpi(0x0700_0101);
 const PEERS: ChildSpi = ChildSpi(0x0700_0202);
 const NOW: Millis = Millis(1_000);
 
-/// Us: 10.1.0.0/16 and 2001:db8:1::/48 behind 192.0.2.1. The peer: 10.9.0.7 and 2001:db8:9::7 behind 198.51.100.9.
-struct End {
+/// One tunnel endpoint. Local: 10.1.0.0/16 and 2001:db8:1::/48 behind 192.0.2.1. Peer: 10.9.0.7 and 2001:db8:9::7
+/// behind 198.51.100.9.
+struct Endpoint {
     table: Table,
     origin: Origin,
     rng: SeededRng,
@@ -56,7 +57,7 @@ fn gcm() -> EspSuite {
     suite(Protection::new(Cipher::AesGcm256, None).unwrap(), false)
 }
 
-/// Our record of a child; `mirror` makes the peer's.
+/// Returns the local record of a Child SA; `mirror` derives the peer's.
 fn child(suite: EspSuite, seed: u64) -> ChildRecord {
     let mut rng = SeededRng::new(seed);
     let mut key = |len: usize| Secret::from(rng.vec(len));
@@ -114,11 +115,11 @@ fn install(child: ChildRecord, path: Path) -> Install {
     }
 }
 
-impl End {
-    fn new(local: Path) -> End {
+impl Endpoint {
+    fn new(local: Path) -> Endpoint {
         let mut table = Table::new();
         table.serve(SEGMENT, EPOCH).unwrap();
-        End { table, origin: Origin { local: local.local, udp: true }, rng: SeededRng::new(1) }
+        Endpoint { table, origin: Origin { local: local.local, udp: true }, rng: SeededRng::new(1) }
     }
 
     fn install(&mut self, child: ChildRecord, path: Path) {
@@ -135,7 +136,7 @@ impl End {
         Ok(slot)
     }
 
-    /// What is delivered, or why not.
+    /// Opens a packet and returns the inner packet or the drop reason.
     fn open_from(&mut self, packet: &[u8], peer: &str, tos: u8) -> Result<Vec<u8>, DropReason> {
         let before = self.table.drops().clone();
         let mut arena = [&[0xaa; 3], packet, &[0xbb; 2]].concat();
@@ -160,12 +161,12 @@ impl End {
     }
 }
 
-/// We and the peer, with one child between us.
-fn pair(suite: EspSuite) -> (End, End) {
+/// Returns the local and the peer endpoint, sharing one Child SA.
+fn pair(suite: EspSuite) -> (Endpoint, Endpoint) {
     let ours = child(suite, 5);
     let theirs = mirror(&ours);
     let back = Path { local: path().peer, peer: path().local, peer_behind_nat: false, we_behind_nat: true };
-    let (mut us, mut peer) = (End::new(path()), End::new(back));
+    let (mut us, mut peer) = (Endpoint::new(path()), Endpoint::new(back));
     us.install(ours, path());
     peer.install(theirs, back);
     (us, peer)
@@ -208,7 +209,7 @@ proptest! {
         prop_assert_eq!(packet.len() + 28, outer.len(protection, inner.len()));
         prop_assert_eq!(&packet[..8], &[7, 0, 2, 2, 0, 0, 0, 1][..]);
 
-        // One wrong bit anywhere: no delivery, and the window has not moved.
+        // Any flipped bit prevents delivery and leaves the window unchanged.
         let mut forged = packet.clone();
         forged[flip.index(packet.len())] ^= 1 << bit;
         prop_assert!(peer.open(&forged).is_err());
@@ -244,7 +245,7 @@ fn the_high_half_is_authenticated_though_not_sent() {
             granted: EspSeq(border + 10),
             ..child(suite(protection, true), 5)
         };
-        let (mut us, mut peer) = (End::new(path()), End::new(path()));
+        let (mut us, mut peer) = (Endpoint::new(path()), Endpoint::new(path()));
         us.install(ours.clone(), path());
         let receiver =
             Install { replay: Replay::After(EspSeq(border - 2)), ..install(mirror(&ours), path()) };
@@ -252,7 +253,7 @@ fn the_high_half_is_authenticated_though_not_sent() {
         for low in [u32::MAX, 0, 1] {
             let packet = us.seal(&down()).unwrap();
             assert_eq!(number(&packet), low);
-            // A receiver that guesses another high half finds the integrity value wrong.
+            // A receiver that infers a different high half fails the integrity check.
             let (_, mut fresh) = pair(suite(protection, true));
             if low < 5 && low > 0 {
                 assert_eq!(fresh.open(&packet), Err(DropReason::Integrity), "{protection}");
@@ -267,7 +268,7 @@ fn the_high_half_is_authenticated_though_not_sent() {
 //= test ES-27
 //= test ES-28
 #[test]
-fn packets_without_an_sa_are_told_once_a_batch() {
+fn unknown_spi_is_reported_once_per_batch() {
     let (mut us, mut peer) = pair(gcm());
     let good = peer.seal(&up()).unwrap();
     for (spi, reason) in [
@@ -285,7 +286,7 @@ fn packets_without_an_sa_are_told_once_a_batch() {
 
     let mut arena = [good.clone(), good.clone(), good].concat();
     let len = arena.len() / 3;
-    arena[3] = 9; // The first: another SPI. The third is a replay of the second.
+    arena[3] = 9; // The first packet gets an unknown SPI. The third is a replay of the second.
     let peer_address = "198.51.100.9:4500".parse().unwrap();
     let arrivals: Vec<_> = (0..3)
         .map(|index| Arrival { range: index * len..(index + 1) * len, peer: peer_address, tos: 0 })
@@ -296,7 +297,10 @@ fn packets_without_an_sa_are_told_once_a_batch() {
     assert_eq!(delivered, 1);
     let events = us.events();
     assert!(events.contains(&Event::UnknownSpi { child: ChildSpi(0x0700_0109), peer: peer_address }));
-    assert!(!events.iter().any(|event| matches!(event, Event::Audit { .. })), "one in a batch: {events:?}");
+    assert!(
+        !events.iter().any(|event| matches!(event, Event::Audit { .. })),
+        "one report per batch: {events:?}"
+    );
     assert_eq!(us.table.drops().of(DropReason::Replay), 1);
 }
 
@@ -307,13 +311,13 @@ fn a_failure_is_auditable() {
     let mut packet = peer.seal(&up()).unwrap();
     packet[20] ^= 1;
     us.open(&packet).unwrap_err();
-    let told = Event::Audit {
+    let expected = Event::Audit {
         reason: DropReason::Integrity,
         child: OURS,
         number: 1,
         peer: "198.51.100.9:4500".parse().unwrap(),
     };
-    assert_eq!(us.events(), [told]);
+    assert_eq!(us.events(), [expected]);
 }
 
 //= test ES-15
@@ -328,7 +332,7 @@ fn packets_outside_the_selectors_do_not_pass() {
     ] {
         assert_eq!(us.seal(&inner), Err(DropReason::NoPolicy), "{why}");
     }
-    // A peer with wider selectors than agreed on sends what we did not agree to.
+    // A peer with wider selectors than negotiated sends a packet outside them.
     let wide = ChildRecord {
         local_ts: vec![net("0.0.0.0/0")],
         remote_ts: vec![net("0.0.0.0/0")],
@@ -337,13 +341,13 @@ fn packets_outside_the_selectors_do_not_pass() {
     peer.install(wide, path());
     let spoofed = peer.seal(&udp("10.9.0.8", "10.1.2.3", (1, 2), 1)).unwrap();
     assert_eq!(us.open(&spoofed), Err(DropReason::Selectors));
-    assert_eq!(us.table.find(OURS).unwrap().edge(), EspSeq(1), "its number is spent all the same");
+    assert_eq!(us.table.find(OURS).unwrap().edge(), EspSeq(1), "the packet still advances the window");
 }
 
 //= test ES-7
 //= test ES-8
 #[test]
-fn dummies_and_padding_of_the_peer_are_taken() {
+fn dummy_packets_and_tfc_padding_are_accepted() {
     let (mut us, _) = pair(gcm());
     let keys = child(gcm(), 5).keys;
     let mut key = crypto::cipher::SealKey::new(
@@ -365,14 +369,14 @@ fn dummies_and_padding_of_the_peer_are_taken() {
     assert_eq!(us.open(&dummy), Err(DropReason::Dummy));
     assert_eq!(us.open(&dummy), Err(DropReason::Replay), "a dummy moves the window");
     let padded = packet(2, &[&up()[..], &[0x33; 100], &[1, 2, 2, 4]].concat());
-    assert_eq!(us.open(&padded), Ok(up()), "the end is what the inner header says");
+    assert_eq!(us.open(&padded), Ok(up()), "the inner header determines the length");
     let transport = packet(3, &[&up()[..], &[1, 2, 2, 17]].concat());
     assert_eq!(us.open(&transport), Err(DropReason::NextHeader));
 }
 
 //= test ES-19
 #[test]
-fn congestion_marks_come_through() {
+fn ecn_marks_are_propagated() {
     let (mut us, mut peer) = pair(gcm());
     let plain = peer.seal(&up()).unwrap();
     assert_eq!(us.open_from(&plain, "198.51.100.9:4500", 3), Err(DropReason::Ecn));
@@ -388,7 +392,7 @@ fn congestion_marks_come_through() {
 }
 
 #[test]
-fn inner_packets_that_fit_fill_the_path() {
+fn inner_mtu_is_largest_size_that_fits() {
     let (us, _) = pair(gcm());
     let child = us.table.find(OURS).unwrap();
     let outer = pmtu::Outer { ipv6: false, udp: true };

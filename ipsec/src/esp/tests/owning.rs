@@ -1,4 +1,4 @@
-//! What may be sent and received as epochs, blocks, peers and rekeys come and go.
+//! Tests sending and receiving across changes of epoch, block and peer address, and across rekeys.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -7,14 +7,15 @@ use super::*;
 //= test ES-9
 #[test]
 fn numbers_come_from_blocks_only() {
-    let mut us = End::new(path());
+    let mut us = Endpoint::new(path());
     let old = ChildRecord { block: block(Epoch(2), 1, 10_000), ..child(gcm(), 5) };
     us.install(old, path());
-    assert_eq!(us.seal(&down()), Err(DropReason::Block), "a block of an old epoch is none");
-    let asked = us.events().into_iter().any(|event| matches!(event, Event::NeedBlock { child: OURS, .. }));
-    assert!(asked);
-    let grant = |us: &mut End, block| us.table.grant(OURS, block, &mut SeededRng::new(4));
-    assert_eq!(grant(&mut us, block(Epoch(2), 1, 20_000)), Err(Refused::OldEpoch));
+    assert_eq!(us.seal(&down()), Err(DropReason::Block), "a block of an old epoch is unusable");
+    let requested =
+        us.events().into_iter().any(|event| matches!(event, Event::NeedBlock { child: OURS, .. }));
+    assert!(requested);
+    let grant = |us: &mut Endpoint, block| us.table.grant(OURS, block, &mut SeededRng::new(4));
+    assert_eq!(grant(&mut us, block(Epoch(2), 1, 20_000)), Err(TableError::OldEpoch));
     grant(&mut us, block(EPOCH, 10_001, 10_002)).unwrap();
     assert_eq!(number(&us.seal(&down()).unwrap()), 10_001);
     assert_eq!(number(&us.seal(&down()).unwrap()), 10_002);
@@ -23,7 +24,7 @@ fn numbers_come_from_blocks_only() {
     assert_eq!(number(&us.seal(&down()).unwrap()), 10_003);
 }
 
-/// (IV, number) of a sealed packet: neither may ever come twice under one key.
+/// Returns the IV and sequence number of a sealed packet. Neither may repeat under one key.
 fn fingerprint(packet: &[u8]) -> ([u8; 8], u32) {
     (packet[8..16].try_into().unwrap(), number(packet))
 }
@@ -31,10 +32,10 @@ fn fingerprint(packet: &[u8]) -> ([u8; 8], u32) {
 //= test ES-9
 //= test AL-2
 #[test]
-fn no_iv_and_no_number_comes_twice_whatever_is_ordered() {
-    let mut us = End::new(path());
+fn iv_and_sequence_number_never_repeat() {
+    let mut us = Endpoint::new(path());
     let mut seen = std::collections::HashSet::new();
-    let mut send = |us: &mut End| {
+    let mut send = |us: &mut Endpoint| {
         let packet = us.seal(&down())?;
         let (iv, number) = fingerprint(&packet);
         assert!(seen.insert(iv.to_vec()) && seen.insert(number.to_be_bytes().to_vec()), "{iv:?} {number}");
@@ -42,26 +43,26 @@ fn no_iv_and_no_number_comes_twice_whatever_is_ordered() {
     };
     us.install(child(gcm(), 5), path());
     assert_eq!(send(&mut us), Ok(EPOCH.0));
-    // The same record again, as after every change of it.
+    // The same record is installed again, as after every change to it.
     us.install(child(gcm(), 5), path());
     assert_eq!(send(&mut us), Ok(EPOCH.0));
-    // Removed, and brought back by a stale order in the same epoch: it receives, but never sends again.
+    // Removed, then reinstalled by a stale command in the same epoch: it receives, but never sends again.
     us.table.remove(OURS).unwrap();
     let stale = us.table.install(install(child(gcm(), 5), path()), &mut SeededRng::new(1));
-    assert_eq!(stale, Err(Refused::OldEpoch));
+    assert_eq!(stale, Err(TableError::OldEpoch));
     assert_eq!(send(&mut us), Err(DropReason::Block));
-    // The segment is given up and comes back under the same epoch: refused.
+    // A released segment cannot be served again under the same epoch.
     us.table.unserve(SEGMENT);
-    assert_eq!(us.table.serve(SEGMENT, EPOCH), Err(Refused::OldEpoch));
+    assert_eq!(us.table.serve(SEGMENT, EPOCH), Err(TableError::OldEpoch));
     assert_eq!(
         us.table.install(install(child(gcm(), 5), path()), &mut SeededRng::new(1)),
-        Err(Refused::NotServed)
+        Err(TableError::NotServed)
     );
-    // A new epoch with its own block: a new key, other IVs, other numbers.
+    // A new epoch with its own block gets a new key, new IVs and new sequence numbers.
     us.table.serve(SEGMENT, Epoch(4)).unwrap();
     us.install(ChildRecord { block: block(Epoch(4), 10_001, 20_000), ..child(gcm(), 5) }, path());
     assert_eq!(send(&mut us), Ok(4));
-    // The next epoch while the child is installed: the old key and block are void at once.
+    // A new epoch immediately invalidates the key and block of an installed Child SA.
     us.table.serve(SEGMENT, Epoch(5)).unwrap();
     assert_eq!(send(&mut us), Err(DropReason::Block));
     us.table.grant(OURS, block(Epoch(5), 20_001, 30_000), &mut SeededRng::new(1)).unwrap();
@@ -79,53 +80,53 @@ fn a_window_outlives_a_new_epoch_and_a_record_update() {
 }
 
 #[test]
-fn a_segment_that_comes_back_remembers_what_was_received() {
+fn returning_segment_restores_replay_window() {
     let (mut us, mut peer) = pair(gcm());
     let [first, second, third] = [(); 3].map(|()| peer.seal(&up()).unwrap());
     us.open(&first).unwrap();
     us.open(&third).unwrap();
-    let again = |us: &mut End, replay| {
+    let reinstall = |us: &mut Endpoint, replay| {
         us.table.unserve(SEGMENT);
         let epoch = Epoch(us.table.reached(SEGMENT).unwrap().0 + 1);
         us.table.serve(SEGMENT, epoch).unwrap();
         let record = ChildRecord { block: block(epoch, 10_001, 20_000), ..child(gcm(), 5) };
         us.table.install(Install { replay, ..install(record, path()) }, &mut SeededRng::new(1)).unwrap();
     };
-    again(&mut us, Replay::After(EspSeq(0)));
+    reinstall(&mut us, Replay::After(EspSeq(0)));
     assert_eq!(us.open(&first), Err(DropReason::Replay));
     assert_eq!(us.open(&third), Err(DropReason::Replay));
-    assert_eq!(us.open(&second), Ok(up()), "exactly: what was not received still may be");
-    // Somebody else had the segment meanwhile, and saw more.
-    again(&mut us, Replay::After(EspSeq(9)));
+    assert_eq!(us.open(&second), Ok(up()), "the window is exact: a missing packet is still accepted");
+    // Another node served the segment in between and received more.
+    reinstall(&mut us, Replay::After(EspSeq(9)));
     assert_eq!(us.table.find(OURS).unwrap().edge(), EspSeq(9));
-    // Deleted, it is forgotten.
+    // Deleting the Child SA discards its window.
     us.table.remove(OURS).unwrap();
-    again(&mut us, Replay::Fresh);
+    reinstall(&mut us, Replay::Fresh);
     assert_eq!(us.table.find(OURS).unwrap().edge(), EspSeq(0));
 }
 
-/// A takeover after a crash: what the owner before had marked as received comes in no more (I7).
+/// After a crash takeover, packets up to the previous owner's replay checkpoint are rejected (I7).
 //= test CL-14
 #[test]
-fn a_new_owner_takes_nothing_in_that_was_marked() {
+fn new_owner_rejects_packets_up_to_checkpoint() {
     let (mut us, mut peer) = pair(gcm());
     let [first, second, third] = [(); 3].map(|()| peer.seal(&up()).unwrap());
     us.open(&second).unwrap();
-    let mut next = End::new(path());
-    let marked = Replay::After(us.table.find(OURS).unwrap().edge());
-    let install = Install { replay: marked, ..install(child(gcm(), 5), path()) };
+    let mut next = Endpoint::new(path());
+    let checkpoint = Replay::After(us.table.find(OURS).unwrap().edge());
+    let install = Install { replay: checkpoint, ..install(child(gcm(), 5), path()) };
     next.table.install(install, &mut SeededRng::new(1)).unwrap();
     assert_eq!(next.open(&second), Err(DropReason::Replay));
-    assert_eq!(next.open(&first), Err(DropReason::Replay), "perhaps received before the mark");
+    assert_eq!(next.open(&first), Err(DropReason::Replay), "may have been received before the checkpoint");
     assert_eq!(next.open(&third), Ok(up()));
 }
 
-/// Its owner after the next one must know it, too, though nothing more has come in meanwhile.
+/// The following owner must learn the edge too, even if no packet arrives in between.
 //= test CL-14
 #[test]
-fn what_counts_as_received_is_told_on() {
+fn inherited_edge_is_published_in_stats() {
     let stats: Arc<ChildStats> = Arc::default();
-    let mut next = End::new(path());
+    let mut next = Endpoint::new(path());
     let replay = Replay::After(EspSeq(70));
     let install = Install { replay, stats: stats.clone(), ..install(child(gcm(), 5), path()) };
     next.table.install(install, &mut SeededRng::new(1)).unwrap();
@@ -150,13 +151,13 @@ fn nothing_passes_without_an_assignment() {
 //= test CL-35
 //= test IK-99
 #[test]
-fn a_peer_moves_by_its_newest_packet_only() {
+fn peer_address_follows_only_newest_packet() {
     let (mut us, mut peer) = pair(gcm());
     let [first, second, third] = [(); 3].map(|()| peer.seal(&up()).unwrap());
-    let at = |us: &End| us.table.find(OURS).unwrap().path().peer.to_string();
+    let at = |us: &Endpoint| us.table.find(OURS).unwrap().path().peer.to_string();
     us.open_from(&second, "198.51.100.9:4500", 0).unwrap();
     us.events();
-    // An old packet from elsewhere, held back on its way.
+    // An old, delayed packet from another address.
     us.open_from(&first, "203.0.113.5:999", 0).unwrap();
     assert_eq!(at(&us), "198.51.100.9:4500");
     // A forged one.
@@ -169,14 +170,14 @@ fn a_peer_moves_by_its_newest_packet_only() {
     assert_eq!(at(&us), "198.51.100.9:61000");
     let moved = "198.51.100.9:61000".parse().unwrap();
     assert!(us.events().contains(&Event::PeerMoved { ike: IKE, child: OURS, peer: moved }));
-    // A record that does not know yet does not undo it; one that knows of another place does.
+    // A record with the old path does not undo the change; a record with a new path does.
     us.install(child(gcm(), 5), path());
     assert_eq!(at(&us), "198.51.100.9:61000");
     us.install(child(gcm(), 5), Path { peer: "198.51.100.9:5".parse().unwrap(), ..path() });
     assert_eq!(at(&us), "198.51.100.9:5");
-    us.table.moved(IKE, path());
+    us.table.set_ike_path(IKE, path());
     assert_eq!(at(&us), "198.51.100.9:4500");
-    // Behind a NAT ourselves we do not follow.
+    // A node that is itself behind a NAT does not follow address changes.
     let back = "192.0.2.77:4500";
     let answer = us.seal(&down()).unwrap();
     peer.open_from(&answer, back, 0).unwrap();
@@ -186,7 +187,7 @@ fn a_peer_moves_by_its_newest_packet_only() {
 //= test CL-44
 //= test IK-97
 #[test]
-fn both_encapsulations_are_accepted_but_plain_ones_move_nobody() {
+fn plain_esp_is_accepted_but_does_not_change_path() {
     let (mut us, mut peer) = pair(gcm());
     let packet = peer.seal(&up()).unwrap();
     us.origin.udp = false;
@@ -194,7 +195,7 @@ fn both_encapsulations_are_accepted_but_plain_ones_move_nobody() {
     assert_eq!(*us.table.find(OURS).unwrap().path(), path());
 }
 
-/// A rekey by the peer: the new child replaces `OURS`.
+/// Returns the Child SA that a rekey creates to replace `OURS`.
 fn successor(initiator: Side) -> ChildRecord {
     ChildRecord {
         spi_in: ChildSpi(0x0700_0303),
@@ -210,7 +211,7 @@ fn successor(initiator: Side) -> ChildRecord {
 #[test]
 fn make_before_break() {
     let new_spi = successor(Side::Us).spi_in;
-    let used = |us: &mut End| {
+    let used = |us: &mut Endpoint| {
         let packet = us.seal(&down()).unwrap();
         u32::from_be_bytes(packet[..4].try_into().unwrap())
     };
@@ -222,11 +223,11 @@ fn make_before_break() {
         us
     };
 
-    assert_eq!(used(&mut ready(Side::Us)), new, "ours: at once");
+    assert_eq!(used(&mut ready(Side::Us)), new, "locally initiated: used immediately");
 
     let mut us = ready(Side::Peer);
-    assert_eq!(used(&mut us), old, "the peer's: not before it uses it");
-    let mut peer = End::new(path());
+    assert_eq!(used(&mut us), old, "peer-initiated: not used before the peer sends on it");
+    let mut peer = Endpoint::new(path());
     peer.install(mirror(&successor(Side::Peer)), path());
     let packet = peer.seal(&up()).unwrap();
     assert_eq!(us.open(&packet), Ok(up()), "it receives from the start");
@@ -238,13 +239,13 @@ fn make_before_break() {
     assert_eq!(used(&mut us), new, "the old one is gone");
 
     let mut us = ready(Side::Peer);
-    let closing = ChildPhase::Closing { why: crate::record::Why::Rekeyed };
+    let closing = ChildPhase::Closing { why: crate::record::CloseReason::Rekeyed };
     us.install(ChildRecord { phase: closing, ..child(gcm(), 5) }, path());
     assert_eq!(used(&mut us), new, "the old one is closing");
 
     let mut us = ready(Side::Peer);
     us.table.confirm(new_spi).unwrap();
-    assert_eq!(used(&mut us), new, "we were told");
+    assert_eq!(used(&mut us), new, "confirmed by the control plane");
 }
 
 //= test IK-71
@@ -258,7 +259,7 @@ fn the_newest_of_equals_and_the_longest_prefix_win() {
         remote_ts: vec![net(remote)],
         ..child(gcm(), 9)
     };
-    let used = |us: &mut End| {
+    let used = |us: &mut Endpoint| {
         let packet = us.seal(&down()).unwrap();
         u32::from_be_bytes(packet[..4].try_into().unwrap())
     };
@@ -276,7 +277,7 @@ fn the_newest_of_equals_and_the_longest_prefix_win() {
 
 //= test ES-26
 #[test]
-fn an_sa_asks_for_a_rekey_and_then_stops() {
+fn sa_reports_soft_limit_then_stops_at_hard_limit() {
     let (mut us, mut peer) = pair(gcm());
     let limited = Install { rekey_octets: 1_000, ..install(child(gcm(), 5), path()) };
     us.table.install(limited, &mut SeededRng::new(1)).unwrap();
@@ -293,7 +294,7 @@ fn an_sa_asks_for_a_rekey_and_then_stops() {
         for event in us.events() {
             match event {
                 Event::SoftLimit { child: OURS, .. } => {
-                    assert!(soft_after.replace(sent).is_none(), "told once")
+                    assert!(soft_after.replace(sent).is_none(), "reported once")
                 }
                 Event::HardLimit { child: OURS, .. } => {}
                 other => panic!("{other:?}"),
@@ -310,7 +311,7 @@ fn an_sa_asks_for_a_rekey_and_then_stops() {
 }
 
 #[test]
-fn counters_are_there_to_be_read() {
+fn counters_are_published() {
     let (mut us, mut peer) = pair(gcm());
     let stats = Arc::<ChildStats>::default();
     us.table.remove(OURS).unwrap();
@@ -324,11 +325,11 @@ fn counters_are_there_to_be_read() {
     let read = |counter: &std::sync::atomic::AtomicU64| counter.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!((read(&stats.packets_out), read(&stats.octets_out)), (1, packet.len() as u64));
     assert_eq!((read(&stats.packets_in), read(&stats.octets_in)), (1, packet.len() as u64));
-    assert_eq!((read(&stats.next_number), read(&stats.edge), read(&stats.heard_ms)), (51, 1, NOW.0));
+    assert_eq!((read(&stats.next_number), read(&stats.edge), read(&stats.last_inbound_ms)), (51, 1, NOW.0));
 }
 
-/// What a queue may bring, in any order and more than once; `Reserve` and `Assign` stand for the log, which never
-/// grants a number twice and never goes back to an epoch.
+/// A test step. Commands may be reordered and repeated, as in a queue. `Reserve` and `Assign` model the log, which
+/// never grants a number twice or returns to an earlier epoch.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Assign,
@@ -336,12 +337,12 @@ enum Step {
     Remove,
     Unserve,
     Send(u64),
-    /// An order of the past comes again.
-    Again(usize),
+    /// Repeats an earlier command.
+    Repeat(usize),
 }
 
 #[derive(Clone, Debug)]
-enum Ordered {
+enum TableCommand {
     Serve(Epoch),
     Install(Block),
     Grant(Block),
@@ -354,7 +355,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(Step::Remove),
         1 => Just(Step::Unserve),
         6 => (1u64..20).prop_map(Step::Send),
-        6 => any::<usize>().prop_map(Step::Again),
+        6 => any::<usize>().prop_map(Step::Repeat),
     ];
     prop::collection::vec(step, 1..80)
 }
@@ -366,20 +367,20 @@ proptest! {
     //= test AL-2
     #[test]
     fn stale_orders_make_no_number_and_no_iv_come_twice(steps in steps()) {
-        let mut us = End { table: Table::new(), ..End::new(path()) };
+        let mut us = Endpoint { table: Table::new(), ..Endpoint::new(path()) };
         let mut rng = SeededRng::new(1);
         let (mut epoch, mut granted) = (Epoch(0), 0);
-        let (mut current, mut orders) = (block(Epoch(0), 1, 0), Vec::<Ordered>::new());
+        let (mut current, mut orders) = (block(Epoch(0), 1, 0), Vec::<TableCommand>::new());
         let (mut ivs, mut numbers) = (std::collections::HashSet::new(), std::collections::HashSet::new());
         let mut blocks: Vec<Block> = Vec::new();
-        let obey = |us: &mut End, order: &Ordered, rng: &mut SeededRng| {
+        let obey = |us: &mut Endpoint, order: &TableCommand, rng: &mut SeededRng| {
             let _ = match order {
-                Ordered::Serve(epoch) => us.table.serve(SEGMENT, *epoch),
-                Ordered::Install(block) => {
+                TableCommand::Serve(epoch) => us.table.serve(SEGMENT, *epoch),
+                TableCommand::Install(block) => {
                     let record = ChildRecord { block: *block, ..child(gcm(), 5) };
                     us.table.install(install(record, path()), rng)
                 }
-                Ordered::Grant(block) => us.table.grant(OURS, *block, rng),
+                TableCommand::Grant(block) => us.table.grant(OURS, *block, rng),
             };
         };
         for step in steps {
@@ -388,14 +389,14 @@ proptest! {
                     epoch = Epoch(epoch.0 + 1);
                     current = block(epoch, granted + 1, granted + 10);
                     granted += 10;
-                    vec![Ordered::Serve(epoch), Ordered::Install(current)]
+                    vec![TableCommand::Serve(epoch), TableCommand::Install(current)]
                 }
                 Step::Reserve(count) if epoch > Epoch(0) => {
                     granted += count;
                     current.last = EspSeq(granted);
-                    vec![Ordered::Grant(current)]
+                    vec![TableCommand::Grant(current)]
                 }
-                Step::Again(which) if !orders.is_empty() => {
+                Step::Repeat(which) if !orders.is_empty() => {
                     vec![orders[which % orders.len()].clone()]
                 }
                 Step::Remove => {
@@ -434,34 +435,34 @@ proptest! {
     }
 }
 
-/// A planned move: what was received is received nowhere else again, what is late still is, and counters go on.
+/// After a planned migration, replays are rejected, late packets are accepted, and the counters continue.
 //= test CL-13
 #[test]
-fn a_closed_segment_goes_on_exactly_elsewhere() {
+fn migrated_segment_resumes_with_exact_window() {
     let (mut us, mut peer) = pair(gcm());
     let packets: Vec<Vec<u8>> = (0..6).map(|_| peer.seal(&up()).unwrap()).collect();
     for at in [0, 1, 4] {
         us.open(&packets[at]).unwrap();
     }
     us.seal(&down()).unwrap();
-    let carried = us.table.close(SEGMENT, NOW);
-    assert_eq!(us.open(&packets[5]), Err(DropReason::NotOwner), "closed is closed");
+    let migrated = us.table.close(SEGMENT, NOW);
+    assert_eq!(us.open(&packets[5]), Err(DropReason::NotOwner), "a closed segment accepts nothing");
     assert_eq!(us.seal(&down()), Err(DropReason::NoPolicy));
-    assert_eq!(us.table.serve(SEGMENT, EPOCH), Err(Refused::OldEpoch), "also when the move comes to nothing");
+    assert_eq!(us.table.serve(SEGMENT, EPOCH), Err(TableError::OldEpoch), "even if the migration fails");
 
-    let [moved] = &carried[..] else { panic!("one child") };
+    let [moved] = &migrated[..] else { panic!("one child") };
     assert_eq!((moved.spi_in, moved.packets_in, moved.packets_out, moved.confirmed), (OURS, 3, 1, true));
-    let mut next = End::new(path());
+    let mut next = Endpoint::new(path());
     let epoch = Epoch(EPOCH.0 + 1);
     next.table.serve(SEGMENT, epoch).unwrap();
     let record = ChildRecord { block: block(epoch, 10_001, 20_000), ..child(gcm(), 5) };
     let install = Install { replay: Replay::Exact(moved.window.clone()), ..install(record, path()) };
-    install.stats.go_on(moved, NOW);
+    install.stats.resume(moved, NOW);
     let stats = install.stats.clone();
     next.table.install(install, &mut SeededRng::new(3)).unwrap();
-    for (at, taken) in [(0, false), (1, false), (2, true), (3, true), (4, false), (5, true), (2, false)] {
+    for (at, accepted) in [(0, false), (1, false), (2, true), (3, true), (4, false), (5, true), (2, false)] {
         let opened = next.open(&packets[at]);
-        assert_eq!(opened.is_ok(), taken, "packet {at}: {opened:?}");
+        assert_eq!(opened.is_ok(), accepted, "packet {at}: {opened:?}");
     }
     assert_eq!(number(&next.seal(&down()).unwrap()), 10_001);
     let count = |counter: &std::sync::atomic::AtomicU64| counter.load(std::sync::atomic::Ordering::Relaxed);
@@ -471,7 +472,7 @@ fn a_closed_segment_goes_on_exactly_elsewhere() {
 
 //= test CL-14
 #[test]
-fn a_strict_child_takes_only_what_was_claimed() {
+fn strict_child_accepts_only_claimed_numbers() {
     let claimed = |floor, ceiling| Some(Claimed { floor: EspSeq(floor), ceiling: EspSeq(ceiling) });
     let strict = |epoch, claimed| ChildRecord {
         claimed,
@@ -486,12 +487,12 @@ fn a_strict_child_takes_only_what_was_claimed() {
     us.install(strict(EPOCH, claimed(0, 16)), path());
     assert_eq!(us.open(&packets[0]), Err(DropReason::Claim));
     us.install(strict(Epoch(4), claimed(0, 16)), path());
-    assert_eq!(us.open(&packets[0]), Ok(up()), "what was dropped was not seen");
+    assert_eq!(us.open(&packets[0]), Ok(up()), "the dropped packet did not update the window");
     for (number, packet) in (2..=16).zip(&packets[1..]) {
         assert_eq!(us.open(packet), Ok(up()), "{number}");
     }
     assert_eq!(us.open(&packets[16]), Err(DropReason::Claim));
-    let asked: Vec<EspSeq> = us
+    let requested: Vec<EspSeq> = us
         .events()
         .iter()
         .filter_map(|event| match event {
@@ -499,18 +500,19 @@ fn a_strict_child_takes_only_what_was_claimed() {
             _ => None,
         })
         .collect();
-    assert!(asked.iter().any(|upto| upto.0 > 16), "{asked:?}");
+    assert!(requested.iter().any(|upto| upto.0 > 16), "{requested:?}");
     us.install(strict(Epoch(4), claimed(0, 20)), path());
     assert_eq!(us.open(&packets[16]), Ok(up()));
     assert_eq!(us.open(&packets[16]), Err(DropReason::Replay));
 
-    // The next owner begins above it, whatever was received; so does the one before, should it own the segment again.
-    let again = |end: &mut End| {
+    // The next owner starts above the claim, whatever was received. So does the previous owner if it regains the
+    // segment.
+    let reinstall = |end: &mut Endpoint| {
         let record = strict(Epoch(5), claimed(20, 36));
         let install = Install { replay: Replay::After(EspSeq(20)), ..install(record, path()) };
         end.table.install(install, &mut SeededRng::new(2)).unwrap();
-        // Told once, and not for what is no packet of the peer.
-        let stranded = |end: &mut End| {
+        // Reported once, and not for a forged packet.
+        let stranded = |end: &mut Endpoint| {
             let events = end.events();
             events.iter().filter(|event| matches!(event, Event::Stranded { child: OURS, .. })).count()
         };
@@ -526,15 +528,15 @@ fn a_strict_child_takes_only_what_was_claimed() {
         assert_eq!(end.open(&packets[36]), Err(DropReason::Claim));
     };
     us.table.serve(SEGMENT, Epoch(5)).unwrap();
-    assert_eq!(us.open(&packets[17]), Err(DropReason::Claim), "the claims of the old epoch are void");
-    again(&mut us);
-    let mut next = End::new(path());
+    assert_eq!(us.open(&packets[17]), Err(DropReason::Claim), "the old epoch's claims are invalid");
+    reinstall(&mut us);
+    let mut next = Endpoint::new(path());
     next.table.serve(SEGMENT, Epoch(5)).unwrap();
-    again(&mut next);
+    reinstall(&mut next);
 
-    // A planned move knows the window: nobody is stranded, and an old packet is an old packet.
+    // A planned migration transfers the window: the peer is not stranded, and replays are still rejected.
     let window = next.table.find(OURS).unwrap().export_window();
-    let mut moved = End::new(path());
+    let mut moved = Endpoint::new(path());
     moved.table.serve(SEGMENT, Epoch(6)).unwrap();
     let record = strict(Epoch(6), claimed(36, 52));
     let install = Install { replay: Replay::Exact(window), ..install(record, path()) };

@@ -1,4 +1,4 @@
-//! Whole packets of others through the open path: the child is installed with the vector's keys and number.
+//! Runs published ESP test vectors through the inbound path, with a Child SA built from each vector's keys and number.
 
 use super::*;
 use serde_json::Value;
@@ -8,7 +8,7 @@ fn load(name: &str) -> Option<Value> {
     match std::fs::read_to_string(&path) {
         Ok(text) => Some(serde_json::from_str(&text).unwrap()),
         Err(_) => {
-            println!("skipped: {name} is not there");
+            println!("skipped: {name} not found");
             None
         }
     }
@@ -18,8 +18,8 @@ fn octets(value: &Value, field: &str) -> Vec<u8> {
     hex::decode(value[field].as_str().unwrap_or_else(|| panic!("{field}"))).unwrap()
 }
 
-/// A table that expects the packet of `case`, whose SPIs are too low for us: both SPI and its place are checked
-/// by the AEAD, so they cannot be changed. Segment 0 has SPIs from 256 on.
+/// Returns a table that expects the packet of `case`. The AEAD authenticates the SPI, so the table serves whichever
+/// segment the vector's SPI falls in. Segment 0 has SPIs from 256 on.
 fn receiver(case: &Value, protection: Protection, keymat: &[u8], integ: &[u8]) -> Table {
     let word = |field| u64::from_str_radix(case[field].as_str().unwrap(), 16).unwrap();
     let esn = case["esn"].as_bool().unwrap_or(false);
@@ -61,13 +61,13 @@ fn rfc_4106() {
             Some(256) => Cipher::AesGcm256,
             _ => continue,
         };
-        // A reserved SPI is never installed, so its packet is no one's.
+        // A reserved SPI cannot be installed.
         if u32::from_str_radix(case["spi"].as_str().unwrap(), 16).unwrap() < ChildSpi::FIRST {
             continue;
         }
         let protection = Protection::new(cipher, None).unwrap();
         let mut table = receiver(case, protection, &octets(case, "keymat"), &[]);
-        // They open, since the integrity value is right; then the next header 1 is none of a tunnel.
+        // The ICV is valid, so they open; they are then dropped because Next Header 1 is not valid in tunnel mode.
         let reason = deliver(&mut table, octets(case, "esp_packet")).unwrap_err();
         let id = &case["id"];
         assert!(
@@ -96,7 +96,7 @@ fn rfc_7634() {
     assert_eq!(deliver(&mut table, octets(case, "esp_packet")), Ok(octets(case, "inner_packet")));
 }
 
-/// The packets of RFC 3602 have no integrity value; one is added, so that the whole path is walked.
+/// The packets of RFC 3602 have no ICV, so one is added to exercise the whole path.
 //= test ES-6
 #[test]
 fn rfc_3602() {

@@ -1,18 +1,20 @@
-//! EAP inside IKE_AUTH, as responder (RFC 7296, 2.16; RFC 3748), and in it a user name and a password, by MS-CHAPv2.
+//! EAP within IKE_AUTH, as responder (RFC 7296, 2.16; RFC 3748), and the EAP-MSCHAPv2 password method.
 //!
 //! ```text
-//!   1  IDi [IDr] [CP] SAi2 TSi TSr  ──>  IDr CERT AUTH, identity?
+//!   1  IDi [IDr] [CP] SAi2 TSi TSr  ──>  IDr CERT AUTH, identity request
 //!   2  identity                     ──>  challenge
-//!   3  answer                       ──>  success, with our own proof    (wrong: failure, and EAP failure next)
-//!   4  success                      ──>  EAP success
-//!   5  AUTH, with the session key   ──>  AUTH [CP] SAr2 TSi TSr, once the IKE SA is committed
+//!   3  challenge response           ──>  success, with the authenticator response  (or failure, then EAP-Failure)
+//!   4  success                      ──>  EAP-Success
+//!   5  AUTH, from the session key   ──>  AUTH [CP] SAr2 TSi TSr, once the IKE SA is committed
 //! ```
 //!
-//! Where a RADIUS server knows the user, 3 and 4 are between the two of them: `pass_through`. With a certificate of the user they
-//! are TLS: `eap_tls`. That proves us as well, so CERT and AUTH may be left out of 1 where both sides want it (RFC 5998).
+//! With RADIUS, steps 3 and 4 are passed through to the server (`radius`). With a user certificate they are a TLS
+//! handshake (`tls`). TLS also authenticates the gateway, so step 1 may omit CERT and AUTH if both sides agree (RFC
+//! 5998).
 //!
-//! Nothing of it is in the log before the fifth (I11). The standby is told of every step. What we say follows from the
-//! half-open SA and the request, the challenge too: a node that takes over says the same, and the peer goes on.
+//! Nothing is written to the log before step 5 (I11), but every step is sent to the standby. Each response, including
+//! the challenge, is a function of the half-open SA and the request, so a new owner sends the same one and the peer
+//! continues.
 
 pub(super) mod radius;
 pub(super) mod tls;
@@ -23,61 +25,61 @@ use crypto::hash::ct_eq;
 use crypto::mschapv2::{CHALLENGE_LEN, Challenges, PasswordHash, session_key};
 
 use crate::datagram::Datagram;
-use crate::limits::{EAP_ROUNDS_MAX, KEPT_FOR_EAP_LEN_MAX};
+use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX};
 use crate::policy::{Auth, Connection, Identity};
 use crate::types::MessageId;
-use crate::wire::mschapv2::{Answer, Request, Response};
+use crate::wire::mschapv2::{ChallengeResponse, Request, Response};
 use crate::wire::{self, EapCode, EapType, Header, Id, Notify, NotifyType, Payload, Payloads};
 
-use self::radius::{Admitted, Course, named};
-use self::tls::Talk;
-use super::authentication::Refused;
-use super::responder::half_open::{Decided, HalfOpen};
-use super::{Context, DropReason, Endpoint, Event, ExchangeResult, Verdict, authentication, negotiate};
+use self::radius::{Authorization, RadiusState, user_identity};
+use self::tls::TlsSession;
+use super::authentication::AuthFailure;
+use super::responder::half_open::{HalfOpen, VerifiedAuth};
+use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, authentication, negotiate};
 
-/// What the code for a wrong name or password is on Windows, ERROR_AUTHENTICATION_FAILURE; R=0: no second try.
-const WRONG: &str = "E=691 R=0";
+/// The Windows code for a wrong name or password, ERROR_AUTHENTICATION_FAILURE. R=0 forbids a retry.
+const AUTHENTICATION_FAILURE: &str = "E=691 R=0";
 
-/// How far a peer has come that has no AUTH yet.
+/// The EAP state of a half-open SA.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Eap {
-    /// Its first IKE_AUTH: what it asks for is done after the last.
-    pub asked: Payloads,
-    /// The connection whose identity we have shown, and then the one that is the user's.
+    /// The payloads of the first IKE_AUTH request, which are processed after the last one.
+    pub first_request: Payloads,
+    /// The connection whose identity we presented, and later the user's connection.
     pub connection: String,
-    /// We have not proved ourselves yet: only a method that does so will do.
-    pub alone: bool,
+    /// EAP-only authentication: we sent no AUTH, so the method must also authenticate the gateway.
+    pub eap_only: bool,
     pub stage: Stage,
 }
 
-/// What the peer is to say next.
+/// The message expected next from the peer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Stage {
     Identity,
-    Answer,
-    /// What a RADIUS server has asked.
-    Passed(Course),
-    /// More of TLS.
-    Tls(Talk),
-    /// That it has heard whether the password is right; `None`: it is not.
-    Judged(Option<User>),
-    /// The AUTH that ends it.
+    ChallengeResponse,
+    /// The response to a request from the RADIUS server.
+    Radius(RadiusState),
+    /// The next EAP-TLS message.
+    Tls(TlsSession),
+    /// The acknowledgement of the MS-CHAPv2 result. `None` means that the password check failed.
+    ResultAck(Option<User>),
+    /// The final AUTH payload.
     Auth(User),
 }
 
-/// Somebody who has proved himself, and the key that followed from it.
+/// A user authenticated by EAP, with the resulting session key.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct User {
     pub id: Identity,
     pub key: Secret,
-    /// By a RADIUS server.
-    pub admitted: Option<Admitted>,
-    /// By a certificate.
+    /// Set if a RADIUS server authorized the user.
+    pub admitted: Option<Authorization>,
+    /// Set if the user authenticated with a certificate.
     pub certified: Option<CertificationPath>,
 }
 
 impl Endpoint {
-    /// The first IKE_AUTH without AUTH. We prove ourselves first: a password is not for strangers.
+    /// Handles a first IKE_AUTH request without AUTH. The gateway authenticates before the peer uses its password.
     //= IK-48
     //= EX-8
     pub(super) fn begin_eap(
@@ -86,282 +88,302 @@ impl Endpoint {
         datagram: &Datagram,
         payloads: &Payloads,
         ctx: &Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
-        match begin(half_open, datagram, payloads, ctx) {
-            // Windows tells its address in IDi, so everybody is asked.
+        match initial_state(half_open, datagram, payloads, ctx) {
+            // Windows sends its address in IDi, so always request the EAP identity.
             Ok((eap, proof)) => {
                 let identity = request(header, EapType::IDENTITY, &[]);
-                self.step(header, datagram, proof.with(identity), eap, ExchangeResult::Done)
+                self.eap_step(header, datagram, proof.with(identity), eap, ExchangeResult::Done)
             }
             Err(refused) => self.fail(header, datagram, unauthenticated(), refused),
         }
     }
 
-    /// All after the first.
+    /// Handles the subsequent IKE_AUTH requests.
     //= IK-48
     //= IK-50
-    pub(super) fn go_on_with_eap(
+    pub(super) fn continue_eap(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
         let eap = half_open.progress.eap.clone().ok_or(DropReason::Internal)?;
         let gateway = ctx.gateway;
         let asked = match &eap.stage {
-            Stage::Passed(course) => course.identifier,
+            Stage::Radius(course) => course.identifier,
             _ => identifier(header).wrapping_sub(1),
         };
         let Some(connection) = gateway.connection(&eap.connection) else {
-            return self.fail(header, datagram, failure(asked), (None, "its connection is gone"));
+            return self.fail(header, datagram, failure(asked), (None, "the connection was removed"));
         };
         if header.message_id.0 > EAP_ROUNDS_MAX {
-            return self.fail(header, datagram, failure(asked), (None, "more messages than EAP needs"));
+            return self.fail(header, datagram, failure(asked), (None, "too many EAP rounds"));
         }
         let response = payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == asked);
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
-            (Stage::Identity, Some((EapType::IDENTITY, name))) if let Some(said) = response => {
-                let own = radius::of_user(half_open, datagram, connection, name, ctx);
+            (Stage::Identity, Some((EapType::IDENTITY, name))) if let Some(message) = response => {
+                let own = radius::connection_for_user(half_open, datagram, connection, name, ctx);
                 match &own.remote_auth {
-                    _ if eap.alone && !own.proves_itself_in_eap() => {
-                        let refused =
-                            (None, "we have not proved ourselves, and this user's method would not");
+                    _ if eap.eap_only && !own.allows_eap_only() => {
+                        let refused = (None, "the user's EAP method does not allow EAP-only authentication");
                         self.fail(header, datagram, failure(asked), refused)
                     }
-                    Auth::Radius(radius) => {
-                        self.pass_on(header, datagram, (eap, Course::new(radius, name, asked)), said, ctx)
-                    }
+                    Auth::Radius(radius) => self.forward_to_radius(
+                        header,
+                        datagram,
+                        (eap, RadiusState::new(radius, name, asked)),
+                        message,
+                        ctx,
+                    ),
                     Auth::Tls(_) => self.begin_tls(header, datagram, (eap, own), name),
                     _ => self.challenge(header, datagram, eap, connection),
                 }
             }
-            (Stage::Passed(course), Some(_)) if let Some(said) = response => {
-                self.pass_on(header, datagram, (eap, course), said, ctx)
+            (Stage::Radius(course), Some(_)) if let Some(message) = response => {
+                self.forward_to_radius(header, datagram, (eap, course), message, ctx)
             }
             (Stage::Tls(talk), Some((EapType::TLS, content))) => {
-                self.talk(header, datagram, (eap, talk), (content, asked), ctx)
+                self.continue_tls(header, datagram, (eap, talk), (content, asked), ctx)
             }
-            // It has no certificate; another connection may take its password.
+            // The peer has no certificate; another connection may accept its password.
             (Stage::Tls(talk), Some((EapType::NAK, wanted)))
                 if talk.is_fresh()
-                    && !eap.alone
+                    && !eap.eap_only
                     && wanted.contains(&EapType::MSCHAPV2.0)
-                    && takes_password(half_open, datagram, connection, &talk.name, ctx) =>
+                    && accepts_password(half_open, datagram, connection, &talk.name, ctx) =>
             {
                 self.challenge(header, datagram, eap, connection)
             }
-            (Stage::Answer, Some((EapType::MSCHAPV2, content)))
-                if let Ok(Response::Answer(answer)) = Response::parse(content) =>
+            (Stage::ChallengeResponse, Some((EapType::MSCHAPV2, content)))
+                if let Ok(Response::Challenge(answer)) = Response::parse(content) =>
             {
-                let judged = judge(half_open, datagram, connection, &answer, ctx);
-                self.tell(header, datagram, (eap, answer.id), judged)
+                let checked = verify_password(half_open, datagram, connection, &answer, ctx);
+                self.send_password_result(header, datagram, (eap, answer.id), checked)
             }
-            (Stage::Judged(Some(user)), Some((EapType::MSCHAPV2, content)))
+            (Stage::ResultAck(Some(user)), Some((EapType::MSCHAPV2, content)))
                 if Response::parse(content) == Ok(Response::Success) =>
             {
                 let answer = Payloads::default().with(wire::Eap::result(EapCode::SUCCESS, asked));
                 let eap = Eap { stage: Stage::Auth(user), ..eap };
-                self.step(header, datagram, answer, eap, ExchangeResult::Done)
+                self.eap_step(header, datagram, answer, eap, ExchangeResult::Done)
             }
-            // The administrator has heard of it with the judgement.
-            (Stage::Judged(None), _) => self.end(header, datagram, failure(asked)),
+            // The failure was already reported when the password was checked.
+            (Stage::ResultAck(None), _) => self.end_attempt(header, datagram, failure(asked)),
             (Stage::Auth(user), _) => {
-                let ended =
-                    authentication::after_eap(half_open, connection, &user, &eap.asked, payloads, ctx);
+                let ended = authentication::after_eap(
+                    half_open,
+                    connection,
+                    &user,
+                    &eap.first_request,
+                    payloads,
+                    ctx,
+                );
                 match ended {
                     Ok((peer, proof)) => {
-                        let said = (connection.name.clone(), proof);
-                        self.establish(Decided::new(header, datagram, eap.asked, said, peer), ctx)
+                        let message = (connection.name.clone(), proof);
+                        self.establish(
+                            VerifiedAuth::new(header, datagram, eap.first_request, message, peer),
+                            ctx,
+                        )
                     }
                     Err(reason) => self.fail(header, datagram, unauthenticated(), (Some(user.id), reason)),
                 }
             }
             (_, Some((EapType::NAK, _))) => {
-                let refused = (None, "the peer wants another EAP method than is configured");
+                let refused = (None, "the peer rejected the configured EAP method");
                 self.fail(header, datagram, failure(asked), refused)
             }
-            _ => self.fail(header, datagram, failure(asked), (None, "no EAP response to what was asked")),
+            _ => self.fail(header, datagram, failure(asked), (None, "missing or unexpected EAP response")),
         }
     }
 
-    /// Asks for a password.
+    /// Sends the MS-CHAPv2 challenge.
     fn challenge(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         eap: Eap,
         connection: &Connection,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
         let (id, name) = (identifier(header), connection.local_id.to_string().into_bytes());
         let content = Request::Challenge { id, challenge: challenge(half_open), name }.emit();
         let answer = Payloads::default().with(request(header, EapType::MSCHAPV2, &content));
-        let eap = Eap { stage: Stage::Answer, ..eap };
-        self.step(header, datagram, answer, eap, ExchangeResult::Done)
+        let eap = Eap { stage: Stage::ChallengeResponse, ..eap };
+        self.eap_step(header, datagram, answer, eap, ExchangeResult::Done)
     }
 
-    /// Whether the password is right, and if so, that we know it too.
-    fn tell(
+    /// Sends MS-CHAPv2 Success, with the authenticator response, or Failure.
+    fn send_password_result(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         (eap, id): (Eap, u8),
-        judged: Result<Judged<'_>, Refused>,
-    ) -> Result<Verdict, DropReason> {
+        checked: Result<VerifiedUser<'_>, AuthFailure>,
+    ) -> Result<Action, DropReason> {
         let address = datagram.peer;
-        let (said, eap, result, refused) = match judged {
-            Ok(Judged { connection, user, proof }) => {
-                let text = format!("{proof} M=Welcome").into_bytes();
-                let (connection, stage) = (connection.name.clone(), Stage::Judged(Some(user)));
+        let (message, eap, result, refused) = match checked {
+            Ok(VerifiedUser { connection, user, authenticator_response }) => {
+                let text = format!("{authenticator_response} M=Welcome").into_bytes();
+                let (connection, stage) = (connection.name.clone(), Stage::ResultAck(Some(user)));
                 let eap = Eap { connection, stage, ..eap };
                 (Request::Success { id, text }, eap, ExchangeResult::Done, None)
             }
             //= IK-51
             Err((peer, reason)) => {
-                let text =
-                    format!("{WRONG} C={} V=3 M=Wrong name or password", "0".repeat(2 * CHALLENGE_LEN));
+                let text = format!(
+                    "{AUTHENTICATION_FAILURE} C={} V=3 M=Wrong name or password",
+                    "0".repeat(2 * CHALLENGE_LEN)
+                );
                 let (eap, notify) =
-                    (Eap { stage: Stage::Judged(None), ..eap }, NotifyType::AUTHENTICATION_FAILED);
+                    (Eap { stage: Stage::ResultAck(None), ..eap }, NotifyType::AUTHENTICATION_FAILED);
                 let refused = Event::Refused { address, peer, notify, reason };
-                let said = Request::Failure { id, text: text.into_bytes() };
-                (said, eap, ExchangeResult::AuthenticationFailed, Some(refused))
+                let message = Request::Failure { id, text: text.into_bytes() };
+                (message, eap, ExchangeResult::AuthenticationFailed, Some(refused))
             }
         };
-        let answer = Payloads::default().with(request(header, EapType::MSCHAPV2, &said.emit()));
-        let mut verdict = self.step(header, datagram, answer, eap, result)?;
-        if let Verdict::Send { events, .. } = &mut verdict {
+        let answer = Payloads::default().with(request(header, EapType::MSCHAPV2, &message.emit()));
+        let mut action = self.eap_step(header, datagram, answer, eap, result)?;
+        if let Action::Send { events, .. } = &mut action {
             events.extend(refused);
         }
-        Ok(verdict)
+        Ok(action)
     }
 
-    /// Answers, and waits for what `eap` says is next.
-    pub(super) fn step(
+    /// Sends the response and stores `eap` as the state for the next request.
+    pub(super) fn eap_step(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         answer: Payloads,
         eap: Eap,
         result: ExchangeResult,
-    ) -> Result<Verdict, DropReason> {
-        let verdict = self.answer(header, datagram, answer, result)?;
+    ) -> Result<Action, DropReason> {
+        let action = self.respond_half_open(header, datagram, answer, result)?;
         if let Some(half_open) = self.half_open.get_mut(header.spi_r) {
             half_open.progress.eap = Some(eap);
         }
         self.half_open.changed(header.spi_r);
-        Ok(verdict)
+        Ok(action)
     }
 }
 
-/// Chooses whom we are for this peer, and proves it. Who it is itself shows later.
-fn begin<'a>(
+/// Selects our identity for this peer and builds the payloads that authenticate it. The user is not known yet.
+fn initial_state<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
     payloads: &Payloads,
     ctx: &Context<'a>,
-) -> Result<(Eap, Payloads), Refused> {
+) -> Result<(Eap, Payloads), AuthFailure> {
     let id_i = payloads.id_i().ok_or((None, "no IDi"))?;
     let refused = |reason| (id_i.identity(), reason);
-    let asked_for = match payloads.id_r() {
-        Some(id) => Some(id.identity().ok_or(refused("an identity type that we do not know"))?),
+    let requested_id = match payloads.id_r() {
+        Some(id) => Some(id.identity().ok_or(refused("unsupported identity type"))?),
         None => None,
     };
     let (suite, address) = (&half_open.suite, datagram.peer.ip());
-    let of_users = |connection: &&Connection| connection.remote_auth.is_eap();
-    let proven_by = |connection: &'a Connection| Some(connection).zip(connection.credential());
-    let chosen = negotiate::connections(ctx.gateway, suite, address, None, asked_for.as_ref())
-        .filter(of_users)
-        .find_map(proven_by);
+    let uses_eap = |connection: &&Connection| connection.remote_auth.is_eap();
+    let with_credential = |connection: &'a Connection| Some(connection).zip(connection.credential());
+    let chosen = negotiate::connections(ctx.gateway, suite, address, None, requested_id.as_ref())
+        .filter(uses_eap)
+        .find_map(with_credential);
     let (connection, credential) =
-        chosen.ok_or(refused("no AUTH, and no connection that takes users by EAP"))?;
+        chosen.ok_or(refused("no AUTH payload, and no matching connection uses EAP"))?;
     //= EX-15
     //= TL-5
-    let alone = payloads.has_notify(NotifyType::EAP_ONLY_AUTHENTICATION)
+    let eap_only = payloads.has_notify(NotifyType::EAP_ONLY_AUTHENTICATION)
         && negotiate::connections(ctx.gateway, suite, address, None, Some(&connection.local_id))
-            .filter(of_users)
-            .all(Connection::proves_itself_in_eap);
+            .filter(uses_eap)
+            .all(Connection::allows_eap_only);
     let needed = |payload: &&Payload| {
         !matches!(payload, Payload::Cert(_) | Payload::CertReq(_) | Payload::Vendor(_) | Payload::Eap(_))
     };
-    let asked: Payloads = payloads.iter().filter(needed).cloned().collect();
+    let first_request: Payloads = payloads.iter().filter(needed).cloned().collect();
     let mut octets = Vec::new();
-    asked.emit(&mut octets);
-    if octets.len() > KEPT_FOR_EAP_LEN_MAX {
-        return Err(refused("it asks for more than is kept during EAP"));
+    first_request.emit(&mut octets);
+    if octets.len() > EAP_STORED_REQUEST_LEN_MAX {
+        return Err(refused("first IKE_AUTH request is too large to keep during EAP"));
     }
-    let credential = authentication::requested(connection, payloads, ctx.gateway).unwrap_or(credential);
-    let proof = match alone {
+    let credential =
+        authentication::requested_credential(connection, payloads, ctx.gateway).unwrap_or(credential);
+    let proof = match eap_only {
         true => Payloads::default().with(Payload::IdR(Id::new(&connection.local_id))),
         false => authentication::by_certificate(half_open, connection, credential).map_err(refused)?,
     };
-    Ok((Eap { asked, connection: connection.name.clone(), alone, stage: Stage::Identity }, proof))
+    Ok((Eap { first_request, connection: connection.name.clone(), eap_only, stage: Stage::Identity }, proof))
 }
 
-/// Whether some connection for who calls itself `name` wants a password.
-fn takes_password(
+/// Returns true if a connection for the EAP identity `name` uses passwords.
+fn accepts_password(
     half_open: &HalfOpen,
     datagram: &Datagram,
-    shown: &Connection,
+    presented: &Connection,
     name: &[u8],
     ctx: &Context<'_>,
 ) -> bool {
-    radius::connections(half_open, datagram, shown, &named(name), ctx)
+    radius::connections(half_open, datagram, presented, &user_identity(name), ctx)
         .any(|connection| matches!(connection.remote_auth, Auth::Eap))
 }
 
-/// A user with the right password.
-struct Judged<'a> {
+/// A user whose password is correct.
+struct VerifiedUser<'a> {
     connection: &'a Connection,
     user: User,
-    /// That we know the password, too.
-    proof: String,
+    /// The authenticator response, which shows that we also know the password.
+    authenticator_response: String,
 }
 
-/// Whose password the answer was made with. The work is the same for a user that nobody knows, and so is what the peer
-/// hears of it. `shown`: the connection whose identity the peer has seen; the user's own has the same.
+/// Verifies the MS-CHAPv2 response. An unknown user costs the same work and gets the same reply as a wrong password.
+/// `presented` is the connection whose identity we sent; the user's connection must have the same local identity.
 //= IK-51
-fn judge<'a>(
+fn verify_password<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
-    shown: &Connection,
-    answer: &Answer,
+    presented: &Connection,
+    answer: &ChallengeResponse,
     ctx: &Context<'a>,
-) -> Result<Judged<'a>, Refused> {
-    // People write their names in any case, and are one peer all the same.
+) -> Result<VerifiedUser<'a>, AuthFailure> {
+    // User names are case-insensitive.
     let id = Identity::parse(&String::from_utf8_lossy(answer.user()).to_lowercase());
-    let nobodys = PasswordHash::of("");
+    let dummy = PasswordHash::of("");
     let known = ctx.gateway.password(&id).filter(|_| !id.data.is_empty());
-    let password = known.unwrap_or(&nobodys);
+    let password = known.unwrap_or(&dummy);
     let authenticator = &challenge(half_open);
     let challenges = Challenges { authenticator, peer: &answer.peer_challenge, user: answer.user() };
     let right = ct_eq(&challenges.nt_response(password), &answer.nt_response);
 
     let (suite, address) = (&half_open.suite, datagram.peer.ip());
-    let connection = negotiate::connections(ctx.gateway, suite, address, Some(&id), Some(&shown.local_id))
-        .find(|connection| matches!(connection.remote_auth, Auth::Eap));
+    let connection =
+        negotiate::connections(ctx.gateway, suite, address, Some(&id), Some(&presented.local_id))
+            .find(|connection| matches!(connection.remote_auth, Auth::Eap));
     let reason = match (known, connection) {
         (None, _) => "no password for this user",
         _ if !right => "wrong password",
         (_, None) => "no connection for this user",
         (Some(password), Some(connection)) => {
             let key = session_key(password, &answer.nt_response);
-            let proof = challenges.authenticator_response(password, &answer.nt_response);
-            return Ok(Judged { connection, user: User { id, key, admitted: None, certified: None }, proof });
+            let authenticator_response = challenges.authenticator_response(password, &answer.nt_response);
+            return Ok(VerifiedUser {
+                connection,
+                user: User { id, key, admitted: None, certified: None },
+                authenticator_response,
+            });
         }
     };
     Err((Some(id), reason))
 }
 
-/// As fresh as our nonce, and no secret from the peer; any node with the half-open SA finds the same.
+/// Derives the challenge from SK_d, so that it is fresh and every node with the half-open SA computes the same one.
 fn challenge(half_open: &HalfOpen) -> [u8; CHALLENGE_LEN] {
     let value = half_open.suite.prf.prf(half_open.keys.d.as_bytes(), &[b"challenge of EAP-MSCHAPv2"]);
     std::array::from_fn(|at| value.as_bytes()[at])
 }
 
-/// The identifier of the EAP request in the answer to this message: each has another.
+/// Returns the identifier for the EAP request in the response to this message. It differs for each message.
 fn identifier(header: &Header) -> u8 {
     let MessageId(id) = header.message_id;
     id as u8
@@ -375,7 +397,7 @@ fn unauthenticated() -> Payloads {
     Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED))
 }
 
-/// The end of EAP without success, and of this attempt. `asked`: the identifier of what the peer has answered.
+/// Builds the EAP-Failure that ends the attempt. `asked` is the identifier of the last EAP request.
 pub(super) fn failure(asked: u8) -> Payloads {
     let failure = wire::Eap::result(EapCode::FAILURE, asked);
     Payloads::default().with(failure).with(Notify::bare(NotifyType::AUTHENTICATION_FAILED))

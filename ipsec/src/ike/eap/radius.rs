@@ -1,43 +1,43 @@
-//! EAP where a RADIUS server knows the users (RFC 3579; RFC 3748, 2.3): each message goes to it and back, whatever method it
-//! and the peer agree on, and its last word counts.
+//! EAP pass-through to a RADIUS server (RFC 3579; RFC 3748, 2.3). Messages of any EAP method are relayed in both
+//! directions, and the server decides the result.
 //!
 //! ```text
-//!   peer: response ──> Verdict::Ask ~~~> server ~~~> Endpoint::told ──> peer: request
-//!                                         Accept                    ──> success; AUTH follows from the key of EAP
+//!   peer: response ──> Action::QueryRadius ~~~> server ~~~> Endpoint::radius_response ──> peer: request
+//!                                               Accept                                ──> success; AUTH uses the EAP key
 //! ```
 //!
-//! What the server wants to have back with the next message is with the half-open SA, so that a new owner goes on. Where an
-//! owner dies with a question under way, the peer's retransmission asks it again; a server that takes nothing twice refuses
-//! that, and the client has to begin anew.
+//! The server's State attribute is stored in the half-open SA, so that a new owner can continue. If the owner fails
+//! with a query pending, the peer's retransmission repeats the query. A server that rejects duplicates refuses it, and
+//! the client has to start again.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::policy::{Auth, Connection, Identity, Network, Pool, Radius};
-use crate::radius::{Accept, Access, Answer, Attribute, Caller, Granted};
+use crate::radius::{Accept, Access, AccessResponse, Attribute, Granted, SessionInfo};
 use crate::record::{IkeRecord, Session};
 use crate::types::{Epoch, MessageId, Millis, Spi};
 use crate::wire::{self, EapCode, Header, Payloads};
 
 use super::{Eap, Stage, User, failure};
 use crate::ike::responder::half_open::HalfOpen;
-use crate::ike::{Context, DropReason, Endpoint, Event, ExchangeResult, Verdict, negotiate};
+use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, negotiate};
 
-/// Octets of a name that one attribute of RADIUS carries.
+/// Maximum length of a name in one RADIUS attribute, in octets.
 const NAME_LEN_MAX: usize = 253;
 
-/// What is to be asked for a peer that waits, and told by `Endpoint::told`.
+/// An Access-Request to send on behalf of a peer. Its outcome goes to `Endpoint::radius_response`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Question {
+pub struct RadiusQuery {
     pub ticket: Ticket,
     pub radius: Arc<Radius>,
-    /// Who has asked the peer for more: nobody else knows how far it has come. `None`: any that answers.
+    /// The server that sent the last challenge and holds the conversation's state. `None` allows any server.
     pub server: Option<SocketAddr>,
     pub access: Access,
 }
 
-/// The message that waits for an answer.
+/// Identifies the IKE request that is waiting for a RADIUS response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ticket {
     spi: Spi,
@@ -45,43 +45,43 @@ pub struct Ticket {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoAnswer {
-    /// No server has answered in time.
-    Silent,
-    /// Too many questions are under way. The peer will ask again.
+pub enum RadiusQueryError {
+    /// No server responded in time.
+    Timeout,
+    /// Too many queries are pending. The peer will retransmit.
     Overload,
-    /// The peer says more than RADIUS can carry.
+    /// The peer's EAP message does not fit into a RADIUS packet.
     TooLong,
 }
 
-/// How far a peer has come with its server.
+/// The state of a peer's conversation with a RADIUS server.
 #[derive(Clone, Debug, PartialEq)]
-pub(in crate::ike) struct Course {
+pub(in crate::ike) struct RadiusState {
     /// `[radius.NAME]`
     pub radius: String,
-    /// As the peer calls itself.
+    /// The peer's EAP identity.
     pub user: Vec<u8>,
-    /// Once it has said something.
+    /// Set once a server has responded.
     pub server: Option<SocketAddr>,
-    /// What it wants to have back.
+    /// The State attribute to return to the server.
     pub state: Option<Vec<u8>>,
-    /// Of the request that the peer is to answer.
+    /// The identifier of the EAP request that the peer must answer.
     pub identifier: u8,
 }
 
-/// A message of a peer whose answer is a RADIUS server's.
+/// An IKE request that is waiting for a RADIUS response.
 #[derive(Debug)]
 pub(in crate::ike) struct Pending {
     header: Header,
-    /// Where it came from; its octets are not needed any more.
+    /// The addresses of the request, without its content.
     datagram: Datagram,
     eap: Eap,
-    course: Course,
+    conversation: RadiusState,
 }
 
-/// Whom a server has let in, and with what.
+/// A user authorized by a RADIUS server, with the granted attributes.
 #[derive(Clone, Debug, PartialEq)]
-pub(in crate::ike) struct Admitted {
+pub(in crate::ike) struct Authorization {
     pub radius: String,
     pub user: Vec<u8>,
     pub granted: Granted,
@@ -97,34 +97,36 @@ struct Accepted<'a> {
 }
 
 impl Endpoint {
-    /// Has the server asked what it makes of `said`.
-    pub(in crate::ike) fn pass_on(
+    /// Forwards the peer's EAP response to the RADIUS server.
+    pub(in crate::ike) fn forward_to_radius(
         &mut self,
         header: &Header,
         datagram: &Datagram,
-        (eap, course): (Eap, Course),
-        said: &wire::Eap,
+        (eap, conversation): (Eap, RadiusState),
+        response: &wire::Eap,
         ctx: &Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let connection = ctx.gateway.connection(&eap.connection);
-        let known = match connection.zip(ctx.gateway.radius(&course.radius)) {
-            _ if !(1..=NAME_LEN_MAX).contains(&course.user.len()) => Err("no name that RADIUS can carry"),
-            None => Err("its RADIUS servers are configured no more"),
+        let known = match connection.zip(ctx.gateway.radius(&conversation.radius)) {
+            _ if !(1..=NAME_LEN_MAX).contains(&conversation.user.len()) => {
+                Err("the EAP identity is empty or too long for RADIUS")
+            }
+            None => Err("the connection or its RADIUS servers were removed"),
             Some(known) => Ok(known),
         };
         let (connection, radius) = match known {
             Ok((connection, radius)) => (connection, radius.clone()),
             Err(reason) => {
-                let refused = (Some(named(&course.user)), reason);
-                return self.fail(header, datagram, failure(said.identifier), refused);
+                let refused = (Some(user_identity(&conversation.user)), reason);
+                return self.fail(header, datagram, failure(response.identifier), refused);
             }
         };
         let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
         let mut message = Vec::new();
-        said.emit(&mut message);
-        let caller = Caller {
+        response.emit(&mut message);
+        let session = SessionInfo {
             session: half_open.spi,
-            user: course.user.clone(),
+            user: conversation.user.clone(),
             gateway: connection.local_id.to_string(),
             address: ctx.gateway.addresses.first().copied(),
             called: datagram.local.ip(),
@@ -132,55 +134,62 @@ impl Endpoint {
         };
         let ticket = Ticket { spi: half_open.spi, message_id: header.message_id };
         //= RA-5
-        let (server, access) = (course.server, Access { caller, eap: message, state: course.state.clone() });
+        let (server, access) =
+            (conversation.server, Access { session, eap: message, state: conversation.state.clone() });
         let datagram = datagram.reply(Vec::new());
-        half_open.pending = Some(Box::new(Pending { header: *header, datagram, eap, course }));
-        Ok(Verdict::Ask(Box::new(Question { ticket, radius, server, access })))
+        half_open.pending = Some(Box::new(Pending { header: *header, datagram, eap, conversation }));
+        Ok(Action::QueryRadius(Box::new(RadiusQuery { ticket, radius, server, access })))
     }
 
-    /// What became of a question: which server has said what. The peer has waited for it.
-    pub fn told(
+    /// Resumes the exchange with the outcome of a `RadiusQuery`: the responding server and its response, or an error.
+    pub fn radius_response(
         &mut self,
         ticket: Ticket,
-        told: Result<(SocketAddr, Answer), NoAnswer>,
+        result: Result<(SocketAddr, AccessResponse), RadiusQueryError>,
         ctx: &Context<'_>,
-    ) -> Verdict {
-        self.hear(ticket, told, ctx).unwrap_or_else(Verdict::Drop)
+    ) -> Action {
+        self.handle_radius_response(ticket, result, ctx).unwrap_or_else(Action::Drop)
     }
 
     //= RA-6
-    fn hear(
+    fn handle_radius_response(
         &mut self,
         ticket: Ticket,
-        told: Result<(SocketAddr, Answer), NoAnswer>,
+        result: Result<(SocketAddr, AccessResponse), RadiusQueryError>,
         ctx: &Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get_mut(ticket.spi).ok_or(DropReason::UnknownSpi)?;
         let pending = half_open.pending.take_if(|pending| pending.header.message_id == ticket.message_id);
-        let Pending { header, datagram, eap, course } = *pending.ok_or(DropReason::Unsolicited)?;
-        let reason = match told {
-            Ok((server, Answer::Challenge { eap: asked, state })) => match wire::Eap::parse(&asked) {
-                Ok(asked) if asked.code == EapCode::REQUEST => {
-                    let identifier = asked.identifier;
-                    let course = Course { server: Some(server), state, identifier, ..course };
-                    let eap = Eap { stage: Stage::Passed(course), ..eap };
-                    let answer = Payloads::default().with(asked);
-                    return self.step(&header, &datagram, answer, eap, ExchangeResult::Done);
+        let Pending { header, datagram, eap, conversation } = *pending.ok_or(DropReason::Unsolicited)?;
+        let reason = match result {
+            Ok((server, AccessResponse::Challenge { eap: request, state })) => {
+                match wire::Eap::parse(&request) {
+                    Ok(request) if request.code == EapCode::REQUEST => {
+                        let identifier = request.identifier;
+                        let conversation =
+                            RadiusState { server: Some(server), state, identifier, ..conversation };
+                        let eap = Eap { stage: Stage::Radius(conversation), ..eap };
+                        let answer = Payloads::default().with(request);
+                        return self.eap_step(&header, &datagram, answer, eap, ExchangeResult::Done);
+                    }
+                    _ => "the RADIUS challenge contains no EAP request",
                 }
-                _ => "the RADIUS server asks for nothing that is EAP",
-            },
-            Ok((_, Answer::Accept(accept))) => match admit(half_open, &datagram, &eap, &course, *accept, ctx)
-            {
-                Ok(accepted) => return self.answer_accept(&header, &datagram, (eap, course), accepted),
-                Err(reason) => reason,
-            },
-            Ok((_, Answer::Reject)) => "the RADIUS server refuses",
-            Err(NoAnswer::Silent) => "no RADIUS server answers",
-            Err(NoAnswer::TooLong) => "more EAP than RADIUS can carry",
-            Err(NoAnswer::Overload) => return Err(DropReason::Overload),
+            }
+            Ok((_, AccessResponse::Accept(accept))) => {
+                match admit(half_open, &datagram, &eap, &conversation, *accept, ctx) {
+                    Ok(accepted) => {
+                        return self.answer_accept(&header, &datagram, (eap, conversation), accepted);
+                    }
+                    Err(reason) => reason,
+                }
+            }
+            Ok((_, AccessResponse::Reject)) => "rejected by the RADIUS server",
+            Err(RadiusQueryError::Timeout) => "no response from any RADIUS server",
+            Err(RadiusQueryError::TooLong) => "the EAP message is too long for RADIUS",
+            Err(RadiusQueryError::Overload) => return Err(DropReason::Overload),
         };
-        let refused = (Some(named(&course.user)), reason);
-        self.fail(&header, &datagram, failure(course.identifier), refused)
+        let refused = (Some(user_identity(&conversation.user)), reason);
+        self.fail(&header, &datagram, failure(conversation.identifier), refused)
     }
 
     /// Sends EAP-Success for an Access-Accept, or EAP-Failure if its restrictions cannot be enforced.
@@ -189,45 +198,45 @@ impl Endpoint {
         &mut self,
         header: &Header,
         datagram: &Datagram,
-        (eap, course): (Eap, Course),
+        (eap, conversation): (Eap, RadiusState),
         Accepted { connection, user, unenforced, warn_only }: Accepted<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let peer = user.id.clone();
-        let mut verdict = match unenforced.first() {
+        let mut action = match unenforced.first() {
             Some(attribute) if !warn_only => {
                 let refused = (Some(user.id), attribute.rejection());
-                self.fail(header, datagram, failure(course.identifier), refused)?
+                self.fail(header, datagram, failure(conversation.identifier), refused)?
             }
             _ => {
-                let success = wire::Eap::result(EapCode::SUCCESS, course.identifier);
+                let success = wire::Eap::result(EapCode::SUCCESS, conversation.identifier);
                 let eap = Eap { connection: connection.name.clone(), stage: Stage::Auth(user), ..eap };
-                self.step(header, datagram, Payloads::default().with(success), eap, ExchangeResult::Done)?
+                self.eap_step(header, datagram, Payloads::default().with(success), eap, ExchangeResult::Done)?
             }
         };
-        if let Verdict::Send { events, .. } = &mut verdict
+        if let Action::Send { events, .. } = &mut action
             && !unenforced.is_empty()
         {
-            let (radius, admitted) = (course.radius, warn_only);
+            let (radius, admitted) = (conversation.radius, warn_only);
             events.push(Event::Unenforced { peer, radius, attributes: unenforced, admitted });
         }
-        Ok(verdict)
+        Ok(action)
     }
 }
 
-impl Course {
-    /// Nobody has been asked yet. `identifier`: of our question who the peer is.
-    pub fn new(radius: &Radius, name: &[u8], identifier: u8) -> Course {
-        // What follows a zero is for others (RFC 3748, 5.1).
+impl RadiusState {
+    /// Creates the state before the first query. `identifier` is that of our EAP identity request.
+    pub fn new(radius: &Radius, name: &[u8], identifier: u8) -> RadiusState {
+        // Data after a NUL is not part of the identity (RFC 3748, 5.1).
         let user = name.split(|octet| *octet == 0).next().unwrap_or_default().to_vec();
-        Course { radius: radius.name.clone(), user, server: None, state: None, identifier }
+        RadiusState { radius: radius.name.clone(), user, server: None, state: None, identifier }
     }
 }
 
-impl Admitted {
-    /// Of an IKE SA that is established now.
+impl Authorization {
+    /// Creates the session of an IKE SA that is established at `now`.
     pub fn session(&self, id: Spi, epoch: Epoch, now: Millis) -> Session {
         let ms = |seconds: u32| u64::from(seconds) * 1_000;
-        let Admitted { radius, user, granted } = self;
+        let Authorization { radius, user, granted } = self;
         Session {
             id,
             epoch,
@@ -236,71 +245,75 @@ impl Admitted {
             class: granted.class.clone(),
             since: now,
             //= RA-9
-            until: granted.lasts_s.filter(|&seconds| seconds > 0).map(|seconds| now.after(ms(seconds))),
+            until: granted
+                .session_timeout_s
+                .filter(|&seconds| seconds > 0)
+                .map(|seconds| now.after(ms(seconds))),
             interim_ms: granted.interim_s.map(ms),
         }
     }
 }
 
-/// The connection of who calls itself `name`, which says how it is to prove itself. `shown`: the one whose identity it has seen.
-pub(in crate::ike) fn of_user<'a>(
+/// Returns the connection, and thus the method, for the EAP identity `name`. Falls back to `presented`, the connection
+/// whose identity we sent.
+pub(in crate::ike) fn connection_for_user<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
-    shown: &'a Connection,
+    presented: &'a Connection,
     name: &[u8],
     ctx: &Context<'a>,
 ) -> &'a Connection {
-    let id = named(name);
-    let own =
-        connections(half_open, datagram, shown, &id, ctx).find(|connection| connection.remote_auth.is_eap());
-    own.unwrap_or(shown)
+    let id = user_identity(name);
+    let own = connections(half_open, datagram, presented, &id, ctx)
+        .find(|connection| connection.remote_auth.is_eap());
+    own.unwrap_or(presented)
 }
 
 pub(in crate::ike) fn connections<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
-    shown: &Connection,
+    presented: &Connection,
     id: &Identity,
     ctx: &Context<'a>,
 ) -> impl Iterator<Item = &'a Connection> {
     let address = datagram.peer.ip();
-    negotiate::connections(ctx.gateway, &half_open.suite, address, Some(id), Some(&shown.local_id))
+    negotiate::connections(ctx.gateway, &half_open.suite, address, Some(id), Some(&presented.local_id))
 }
 
-/// People write their names in any case, and are one peer all the same.
-pub(in crate::ike) fn named(name: &[u8]) -> Identity {
+/// Parses a user name as an identity. User names are case-insensitive.
+pub(in crate::ike) fn user_identity(name: &[u8]) -> Identity {
     Identity::parse(&String::from_utf8_lossy(name).to_lowercase())
 }
 
-/// Who it is that the server has let in, and which connection is for that one.
+/// Determines the user that an Access-Accept authorizes, and the connection for that user.
 fn admit<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
     eap: &Eap,
-    course: &Course,
+    conversation: &RadiusState,
     accept: Accept,
     ctx: &Context<'a>,
 ) -> Result<Accepted<'a>, &'static str> {
     let Accept { key, user, granted, restrictions } = accept;
-    let user = user.unwrap_or_else(|| course.user.clone());
-    let id = named(&user);
-    let shown = ctx.gateway.connection(&eap.connection).ok_or("its connection is gone")?;
-    let own = connections(half_open, datagram, shown, &id, ctx).find(
-        |connection| matches!(&connection.remote_auth, Auth::Radius(radius) if radius.name == course.radius),
+    let user = user.unwrap_or_else(|| conversation.user.clone());
+    let id = user_identity(&user);
+    let presented = ctx.gateway.connection(&eap.connection).ok_or("the connection was removed")?;
+    let own = connections(half_open, datagram, presented, &id, ctx).find(
+        |connection| matches!(&connection.remote_auth, Auth::Radius(radius) if radius.name == conversation.radius),
     );
-    let key = key.ok_or("an EAP method that makes no key")?;
-    let admitted = Some(Admitted { radius: course.radius.clone(), user, granted });
+    let key = key.ok_or("the EAP method derived no key")?;
+    let admitted = Some(Authorization { radius: conversation.radius.clone(), user, granted });
     let connection = own.ok_or("no connection for this user")?;
     let policy =
-        &ctx.gateway.radius(&course.radius).ok_or("its RADIUS servers are not configured")?.restrictions;
+        &ctx.gateway.radius(&conversation.radius).ok_or("the RADIUS servers were removed")?.restrictions;
     let unenforced = restrictions.unenforced(connection.pool.as_deref(), &policy.ignored);
     let user = User { id, key, admitted, certified: None };
     Ok(Accepted { connection, user, unenforced, warn_only: policy.warn_only })
 }
 
-/// The address of `pool` that a server has chosen for this peer, if it is free or that of an `older` IKE SA.
+/// Returns the address of `pool` that the RADIUS server assigned, if it is free or leased to an `older` IKE SA.
 //= RA-8
-pub(in crate::ike) fn chosen_address(
+pub(in crate::ike) fn assigned_address(
     pool: &Pool,
     peer: &Identity,
     chosen: &[IpAddr],

@@ -1,62 +1,63 @@
-//! EAP-TLS, as server (RFC 5216; RFC 9190 with TLS 1.3): a certificate proves the peer within TLS, and a key follows from it.
+//! EAP-TLS server (RFC 5216; RFC 9190 for TLS 1.3): authenticates the peer by certificate and derives the session key.
 //!
 //! ```text
-//!   identity                         ──>  start
-//!   hello                            ──>  our certificate, piece by piece; the peer confirms each
-//!   its certificate, piece by piece  ──>  we are content        (whatever is wrong: EAP failure, and no reason)
-//!   confirmed                        ──>  EAP success; AUTH with the key is next, as with any method
+//!   identity                         ──>  Start
+//!   ClientHello                      ──>  our flight, in fragments that the peer acknowledges
+//!   peer's certificate, in fragments ──>  our final flight     (on any error: EAP-Failure, without a reason)
+//!   acknowledgement                  ──>  EAP-Success; AUTH with the session key follows, as with any method
 //! ```
 //!
-//! An owner may die between any two messages: a `Talk` is plain data and goes to the standby with the rest of the half-open SA,
-//! and whoever has it comes to the same octets (`crypto::tls`). The peer notices nothing.
+//! The owner may fail between any two messages. A `TlsSession` is plain data that is sent to the standby with the
+//! half-open SA, and any node produces the same messages from it (`crypto::tls`), so the peer does not notice a
+//! takeover.
 
 use crypto::certificate::{AlternativeName, Certificate, name_text};
-use crypto::tls::{Heard, Proven, Server};
+use crypto::tls::{Established, FlightOutput, Server};
 
 use crate::datagram::Datagram;
-use crate::limits::{CERTIFICATES_MAX, EAP_TLS_LEN_MAX, EAP_TLS_PIECE_LEN};
+use crate::limits::{CERTIFICATES_MAX, EAP_TLS_FRAGMENT_LEN, EAP_TLS_LEN_MAX};
 use crate::policy::{Auth, Connection, IdKind, Identity};
 use crate::wire::eap_tls::Fragment;
 use crate::wire::{self, EapCode, EapType, Header, Payloads};
 
-use super::radius::{connections, named};
+use super::radius::{connections, user_identity};
 use super::{Eap, Stage, User, failure, request};
 use crate::ike::responder::half_open::HalfOpen;
-use crate::ike::{Context, DropReason, Endpoint, ExchangeResult, Verdict, authentication};
+use crate::ike::{Action, Context, DropReason, Endpoint, ExchangeResult, authentication};
 
-/// How far a peer has come in TLS.
+/// The state of an EAP-TLS handshake.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(in crate::ike) struct Talk {
-    /// As the peer calls itself.
+pub(in crate::ike) struct TlsSession {
+    /// The peer's EAP identity.
     pub name: Vec<u8>,
-    /// From its first flight on, and until it has proved itself.
+    /// Present from the peer's first flight until it is authenticated.
     pub server: Option<Server>,
-    /// Pieces of the flight that is coming.
-    pub gathered: Vec<u8>,
-    /// What is left of our own flight.
-    pub rest: Vec<u8>,
-    /// It has proved itself, and has to hear of it.
+    /// The fragments received so far of the peer's next flight.
+    pub received: Vec<u8>,
+    /// The unsent remainder of our flight.
+    pub unsent: Vec<u8>,
+    /// The authenticated user, until EAP-Success is sent.
     pub user: Option<User>,
 }
 
-impl Talk {
-    /// Octets that it takes.
+impl TlsSession {
+    /// Returns the bytes of TLS data held.
     pub fn len(&self) -> usize {
-        self.heard() + self.rest.len()
+        self.received_len() + self.unsent.len()
     }
 
-    fn heard(&self) -> usize {
-        self.gathered.len() + self.server.as_ref().map_or(0, Server::len)
+    fn received_len(&self) -> usize {
+        self.received.len() + self.server.as_ref().map_or(0, Server::len)
     }
 
-    /// The peer has said nothing of TLS yet.
+    /// Returns true if the peer has sent no TLS data yet.
     pub fn is_fresh(&self) -> bool {
-        self.heard() == 0
+        self.received_len() == 0
     }
 }
 
 impl Endpoint {
-    /// Begins with who calls itself `name`.
+    /// Sends EAP-TLS Start to the peer with the EAP identity `name`.
     //= TL-1
     pub(in crate::ike) fn begin_tls(
         &mut self,
@@ -64,149 +65,168 @@ impl Endpoint {
         datagram: &Datagram,
         (eap, connection): (Eap, &Connection),
         name: &[u8],
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let start = Fragment { start: true, ..Fragment::default() };
-        let talk = Talk { name: name.to_vec(), ..Talk::default() };
-        self.say(header, datagram, (Eap { connection: connection.name.clone(), ..eap }, talk), &start)
+        let session = TlsSession { name: name.to_vec(), ..TlsSession::default() };
+        self.send_tls_fragment(
+            header,
+            datagram,
+            (Eap { connection: connection.name.clone(), ..eap }, session),
+            &start,
+        )
     }
 
-    /// A message of the peer. `asked`: the identifier of what it answers.
+    /// Handles an EAP-TLS message. `identifier` is that of the request that it responds to.
     //= TL-1
     //= TL-2
-    pub(in crate::ike) fn talk(
+    pub(in crate::ike) fn continue_tls(
         &mut self,
         header: &Header,
         datagram: &Datagram,
-        (eap, mut talk): (Eap, Talk),
-        (content, asked): (&[u8], u8),
+        (eap, mut session): (Eap, TlsSession),
+        (content, identifier): (&[u8], u8),
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
-        let name = named(&talk.name);
+    ) -> Result<Action, DropReason> {
+        let name = user_identity(&session.name);
         let refused = |reason| (Some(name.clone()), reason);
-        let piece = match Fragment::parse(content) {
-            Ok(piece) if !piece.start => piece,
-            _ => return self.fail(header, datagram, failure(asked), refused("garbled EAP-TLS")),
-        };
-        if !talk.rest.is_empty() || talk.user.is_some() {
-            if !piece.is_empty() {
+        let fragment = match Fragment::parse(content) {
+            Ok(fragment) if !fragment.start => fragment,
+            _ => {
                 return self.fail(
                     header,
                     datagram,
-                    failure(asked),
-                    refused("the peer does not take our part of TLS"),
+                    failure(identifier),
+                    refused("malformed EAP-TLS message"),
                 );
             }
-            return match talk.user.take_if(|_| talk.rest.is_empty()) {
+        };
+        if !session.unsent.is_empty() || session.user.is_some() {
+            if !fragment.is_empty() {
+                return self.fail(
+                    header,
+                    datagram,
+                    failure(identifier),
+                    refused("the peer did not acknowledge our TLS message"),
+                );
+            }
+            return match session.user.take_if(|_| session.unsent.is_empty()) {
                 Some(user) => {
-                    let answer = Payloads::default().with(wire::Eap::result(EapCode::SUCCESS, asked));
+                    let answer = Payloads::default().with(wire::Eap::result(EapCode::SUCCESS, identifier));
                     let eap = Eap { stage: Stage::Auth(user), ..eap };
-                    self.step(header, datagram, answer, eap, ExchangeResult::Done)
+                    self.eap_step(header, datagram, answer, eap, ExchangeResult::Done)
                 }
-                None => self.say_more(header, datagram, (eap, talk), None),
+                None => self.send_next_tls_fragment(header, datagram, (eap, session), None),
             };
         }
-        let claimed = piece.length.and_then(|length| usize::try_from(length).ok()).unwrap_or_default();
-        talk.gathered.extend(piece.data);
-        if claimed.max(talk.heard()) > EAP_TLS_LEN_MAX {
-            return self.fail(header, datagram, failure(asked), refused("more TLS than certificates need"));
+        let claimed = fragment.length.and_then(|length| usize::try_from(length).ok()).unwrap_or_default();
+        session.received.extend(fragment.data);
+        if claimed.max(session.received_len()) > EAP_TLS_LEN_MAX {
+            return self.fail(
+                header,
+                datagram,
+                failure(identifier),
+                refused("EAP-TLS handshake is too large"),
+            );
         }
-        if piece.more {
-            return self.say(header, datagram, (eap, talk), &Fragment::default());
+        if fragment.more {
+            return self.send_tls_fragment(header, datagram, (eap, session), &Fragment::default());
         }
-        match self.hear_flight(header, datagram, &eap, &mut talk, ctx) {
+        match self.process_flight(header, datagram, &eap, &mut session, ctx) {
             Ok(connection) => {
                 let eap = Eap { connection: connection.unwrap_or(eap.connection), ..eap };
-                let length = u32::try_from(talk.rest.len()).ok().filter(|length| *length > 0);
-                self.say_more(header, datagram, (eap, talk), length)
+                let length = u32::try_from(session.unsent.len()).ok().filter(|length| *length > 0);
+                self.send_next_tls_fragment(header, datagram, (eap, session), length)
             }
-            Err(reason) => self.fail(header, datagram, failure(asked), refused(reason)),
+            Err(reason) => self.fail(header, datagram, failure(identifier), refused(reason)),
         }
     }
 
-    /// A whole flight. Where it is the last one: the name of the connection that is for this user.
-    fn hear_flight(
+    /// Processes a complete TLS flight. After the last one, returns the name of the user's connection.
+    fn process_flight(
         &self,
         header: &Header,
         datagram: &Datagram,
         eap: &Eap,
-        talk: &mut Talk,
+        session: &mut TlsSession,
         ctx: &mut Context<'_>,
     ) -> Result<Option<String>, &'static str> {
         let (half_open, gateway) = (self.half_open.get(header.spi_r), ctx.gateway);
-        let half_open = half_open.ok_or("its half-open SA is gone")?;
-        let shown = gateway.connection(&eap.connection).ok_or("its connection is gone")?;
-        let (Some(credential), Auth::Tls(authorities)) = (shown.credential(), &shown.remote_auth) else {
-            return Err("its connection wants another proof by now");
+        let half_open = half_open.ok_or("the half-open SA no longer exists")?;
+        let presented = gateway.connection(&eap.connection).ok_or("the connection was removed")?;
+        let (Some(credential), Auth::Tls(authorities)) = (presented.credential(), &presented.remote_auth)
+        else {
+            return Err("the connection no longer uses EAP-TLS");
         };
-        let flight = std::mem::take(&mut talk.gathered);
+        let flight = std::mem::take(&mut session.received);
         if flight.is_empty() {
-            return Err("EAP-TLS without TLS");
+            return Err("empty EAP-TLS message");
         }
-        let server = talk.server.get_or_insert_with(|| Server::new(ctx.rng));
-        let heard = server.hear(flight, credential, authorities);
-        let Heard { answer, proven } = heard.map_err(|failure| failure.text())?;
-        talk.rest = answer;
-        let Some(proven) = proven else { return Ok(None) };
-        let (connection, user) = admit(half_open, datagram, shown, (eap, &talk.name), proven, ctx)?;
-        (talk.server, talk.user) = (None, Some(user));
+        let server = session.server.get_or_insert_with(|| Server::new(ctx.rng));
+        let heard = server.process(flight, credential, authorities);
+        let FlightOutput { response, established } = heard.map_err(|failure| failure.text())?;
+        session.unsent = response;
+        let Some(established) = established else { return Ok(None) };
+        let (connection, user) =
+            admit(half_open, datagram, presented, (eap, &session.name), established, ctx)?;
+        (session.server, session.user) = (None, Some(user));
         Ok(Some(connection.name.clone()))
     }
 
-    /// The next piece of our flight. `length`: of the whole, with the first one.
-    fn say_more(
+    /// Sends the next fragment of our flight. `length` is the total length, given with the first fragment.
+    fn send_next_tls_fragment(
         &mut self,
         header: &Header,
         datagram: &Datagram,
-        (eap, mut talk): (Eap, Talk),
+        (eap, mut session): (Eap, TlsSession),
         length: Option<u32>,
-    ) -> Result<Verdict, DropReason> {
-        let rest = talk.rest.split_off(talk.rest.len().min(EAP_TLS_PIECE_LEN));
-        let data = std::mem::replace(&mut talk.rest, rest);
-        let piece = Fragment { start: false, more: !talk.rest.is_empty(), length, data };
-        self.say(header, datagram, (eap, talk), &piece)
+    ) -> Result<Action, DropReason> {
+        let rest = session.unsent.split_off(session.unsent.len().min(EAP_TLS_FRAGMENT_LEN));
+        let data = std::mem::replace(&mut session.unsent, rest);
+        let fragment = Fragment { start: false, more: !session.unsent.is_empty(), length, data };
+        self.send_tls_fragment(header, datagram, (eap, session), &fragment)
     }
 
-    fn say(
+    fn send_tls_fragment(
         &mut self,
         header: &Header,
         datagram: &Datagram,
-        (eap, talk): (Eap, Talk),
-        piece: &Fragment,
-    ) -> Result<Verdict, DropReason> {
-        let answer = Payloads::default().with(request(header, EapType::TLS, &piece.emit()));
-        let eap = Eap { stage: Stage::Tls(talk), ..eap };
-        let verdict = self.step(header, datagram, answer, eap, ExchangeResult::Done)?;
-        self.half_open.make_room(header.spi_r);
-        Ok(verdict)
+        (eap, session): (Eap, TlsSession),
+        fragment: &Fragment,
+    ) -> Result<Action, DropReason> {
+        let answer = Payloads::default().with(request(header, EapType::TLS, &fragment.emit()));
+        let eap = Eap { stage: Stage::Tls(session), ..eap };
+        let action = self.eap_step(header, datagram, answer, eap, ExchangeResult::Done)?;
+        self.half_open.enforce_tls_limit(header.spi_r);
+        Ok(action)
     }
 }
 
-/// Who it is that has the key of a certificate, and which connection lets that one in.
+/// Determines the identity of the certificate's holder and the connection that admits it.
 //= TL-3
 fn admit<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
-    shown: &Connection,
+    presented: &Connection,
     (eap, name): (&Eap, &[u8]),
-    proven: Proven,
+    proven: Established,
     ctx: &Context<'a>,
 ) -> Result<(&'a Connection, User), &'static str> {
-    let Proven { mut chain, key } = proven;
+    let Established { mut chain, key } = proven;
     chain.truncate(CERTIFICATES_MAX);
     let own = chain.first().ok_or("no certificate")?;
-    let names = names(own, name, eap.asked.id_i().and_then(|id| id.identity()));
+    let names = candidate_identities(own, name, eap.first_request.id_i().and_then(|id| id.identity()));
     let mut reason = match names.is_empty() {
-        true => "a certificate that does not name this identity",
+        true => "the certificate does not match the identity",
         false => "no connection for this user",
     };
     for id in names {
-        for connection in connections(half_open, datagram, shown, &id, ctx) {
+        for connection in connections(half_open, datagram, presented, &id, ctx) {
             let Auth::Tls(authorities) = &connection.remote_auth else { continue };
-            if eap.alone && !connection.proves_itself_in_eap() {
+            if eap.eap_only && !connection.allows_eap_only() {
                 continue;
             }
-            match authentication::of_the_wanted_kind(connection, &id)
-                .and_then(|()| authentication::believed(authorities, &chain, ctx))
+            match authentication::check_identity_type(connection, &id)
+                .and_then(|()| authentication::validate_chain(authorities, &chain, ctx))
             {
                 Ok(path) => {
                     let user = User { id: id.clone(), key, admitted: None, certified: Some(path) };
@@ -219,10 +239,14 @@ fn admit<'a>(
     Err(reason)
 }
 
-/// Whom a certificate may be meant to prove: who the peer says that it is, in EAP or in IDi, where the certificate says so too.
-/// Who leaves its name out, so that nobody on the way reads it, is whom the certificate names (RFC 9190, 2.1.7).
+/// Returns the candidate identities: the EAP identity and IDi, if the certificate contains them. For an anonymous EAP
+/// identity, returns all identities of the certificate (RFC 9190, 2.1.7).
 //= TL-3
-fn names(certificate: &Certificate, said: &[u8], id_i: Option<Identity>) -> Vec<Identity> {
+fn candidate_identities(
+    certificate: &Certificate,
+    eap_identity: &[u8],
+    id_i: Option<Identity>,
+) -> Vec<Identity> {
     let users = certificate.names.iter().filter_map(|name| match name {
         AlternativeName::Principal(name) => {
             Some(Identity { kind: IdKind::Rfc822, data: name.to_lowercase().into_bytes() })
@@ -230,15 +254,15 @@ fn names(certificate: &Certificate, said: &[u8], id_i: Option<Identity>) -> Vec<
         _ => None,
     });
     let users: Vec<Identity> = users.collect();
-    let text = String::from_utf8_lossy(said).to_lowercase();
+    let text = String::from_utf8_lossy(eap_identity).to_lowercase();
     if text.is_empty() || text.starts_with('@') {
         return users.into_iter().chain(Identity::all_of(certificate)).collect();
     }
-    let claimed = match name_text(said) {
-        Some(_) => Identity { kind: IdKind::Dn, data: said.to_vec() },
-        // Windows says so of a machine.
+    let claimed = match name_text(eap_identity) {
+        Some(_) => Identity { kind: IdKind::Dn, data: eap_identity.to_vec() },
+        // Windows prefixes machine identities with `host/`.
         None => Identity::parse(text.strip_prefix("host/").unwrap_or(&text)),
     };
-    let vouched = |id: &Identity| id.is_named_by(certificate) || users.contains(id);
-    [Some(claimed), id_i].into_iter().flatten().filter(vouched).collect()
+    let is_certified = |id: &Identity| id.is_named_by(certificate) || users.contains(id);
+    [Some(claimed), id_i].into_iter().flatten().filter(is_certified).collect()
 }

@@ -1,7 +1,7 @@
-//! IKE_AUTH, as initiator (RFC 7296, 1.2, 2.15): proofs both ways, and the first child.
+//! IKE_AUTH, as initiator (RFC 7296, 1.2, 2.15): mutual authentication and the first Child SA.
 //!
-//! The request leaves once the half-made IKE SA is committed, with its keys and these very octets: a new owner repeats them,
-//! and the peer has one IKE SA whoever gets its answer.
+//! The request is sent once the `Connecting` IKE SA is committed with its keys and the sealed request. A new owner
+//! retransmits the same octets, so the peer has one IKE SA whichever node receives the response.
 
 use crypto::certificate::CertificationPath;
 
@@ -10,8 +10,8 @@ use crate::datagram::Datagram;
 use crate::limits::PROPOSALS_MAX;
 use crate::policy::{AdditionalKe, Connection, Identity};
 use crate::record::{
-    Authentication, Change, IkeKeys, IkeRecord, IkeSuite, NewChild, Outstanding, Path, PeerSupports, Phase,
-    Purpose, Sealed, Side, Step, Why,
+    Authentication, Change, CloseReason, IkeKeys, IkeRecord, IkeSuite, NewChild, Outstanding, Path,
+    PeerSupports, Phase, Purpose, Sealed, Side, Step,
 };
 use crate::types::{MessageId, Revision, Spi};
 use crate::wire::{
@@ -19,38 +19,38 @@ use crate::wire::{
     Proposal, Sa, Ts,
 };
 
-use crate::ike::authentication::Covered;
-use crate::ike::create_child::{AskedChild, child_of_answer};
-use crate::ike::exchange::{Ask, Conclusion};
+use crate::ike::authentication::AuthInput;
+use crate::ike::create_child::{RequestedChild, child_from_response};
+use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::keyed_child;
 use crate::ike::keys::{IntAuth, Nonces};
-use crate::ike::responder::auth::supports;
+use crate::ike::responder::auth::peer_capabilities;
 use crate::ike::responder::half_open::Announced;
 use crate::ike::{
-    Context, Decision, Endpoint, Event, Verdict, authentication, fragments, message_id_sync, negotiate, ppk,
+    Action, Context, Decision, Endpoint, Event, authentication, fragments, message_id_sync, negotiate, ppk,
     sa,
 };
 
-/// What IKE_SA_INIT has come to.
-pub(in crate::ike) struct Agreed {
+/// The result of IKE_SA_INIT and of any IKE_INTERMEDIATE exchanges.
+pub(in crate::ike) struct Negotiated {
     pub spi: Spi,
     pub peer_spi: Spi,
     pub suite: IkeSuite,
     pub keys: IkeKeys,
     pub path: Path,
-    /// Its two messages, which AUTH covers.
+    /// The two IKE_SA_INIT messages, which AUTH covers.
     pub request: Vec<u8>,
-    pub answer: Vec<u8>,
+    pub response: Vec<u8>,
     pub nonce_i: Vec<u8>,
     pub nonce_r: Vec<u8>,
     pub announced: Announced,
     /// The message ID of the next request.
     pub next: MessageId,
-    /// What AUTH covers of additional key exchanges.
+    /// The contribution of additional key exchanges to AUTH.
     pub int_auth: IntAuth,
 }
 
-impl Agreed {
+impl Negotiated {
     /// IKE_SA_INIT has the message ID 0.
     pub const FIRST: MessageId = MessageId(1);
 }
@@ -58,47 +58,58 @@ impl Agreed {
 impl Endpoint {
     //= IK-42
     //= CL-47
-    pub(in crate::ike) fn ask_auth(
+    pub(in crate::ike) fn send_auth(
         &mut self,
         connection: &Connection,
-        agreed: Agreed,
+        negotiated: Negotiated,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, &'static str> {
-        let (_, callee) = connection.callee()?;
-        let (header, answered) = (agreed.header(ExchangeType::IKE_AUTH), agreed.answered());
-        let Agreed { spi, peer_spi, suite, keys, path, request, answer, nonce_i, nonce_r, announced, .. } =
-            agreed;
-        let (message_id, int_auth) = (agreed.next, agreed.int_auth);
-        let next_request = message_id.next().ok_or("no message ID is left")?;
-        // Until it has said who it is, it is whoever is there.
-        let peer_id = callee.clone().unwrap_or_else(|| Identity::parse(&path.peer.ip().to_string()));
+    ) -> Result<Action, &'static str> {
+        let (_, responder_id) = connection.initiation_target()?;
+        let (header, answered) = (negotiated.header(ExchangeType::IKE_AUTH), negotiated.completed_event());
+        let Negotiated {
+            spi,
+            peer_spi,
+            suite,
+            keys,
+            path,
+            request,
+            response,
+            nonce_i,
+            nonce_r,
+            announced,
+            ..
+        } = negotiated;
+        let (message_id, int_auth) = (negotiated.next, negotiated.int_auth);
+        let next_request = message_id.next().ok_or("message IDs exhausted")?;
+        // Use the responder's address as its identity until it sends IDr.
+        let peer_id = responder_id.clone().unwrap_or_else(|| Identity::parse(&path.peer.ip().to_string()));
         let made = sa::keys(&keys, suite.protection, Side::Us, self.guard.epoch, ctx);
-        let (mut seal, open) = made.ok_or("keys that do not fit the suite")?;
-        let policy = connection.children.first().ok_or("it has no child")?;
-        let spi_in = self.fresh_child_spi(ctx).ok_or("no SPI is free")?;
+        let (mut seal, open) = made.ok_or("the keys do not fit the suite")?;
+        let policy = connection.children.first().ok_or("the connection has no child")?;
+        let spi_in = self.fresh_child_spi(ctx).ok_or("no free SPI")?;
 
         let id_i = Id::new(&connection.local_id);
-        let known = ppk::own(connection, (suite.prf, &keys), announced.ppk, ctx)?;
-        let proof = |sk_p| {
+        let known = ppk::initiator_keys(connection, (suite.prf, &keys), announced.ppk, ctx)?;
+        let build_auth = |sk_p| {
             let (prf, message, nonce, int_auth) = (suite.prf, &request, &nonce_r, &int_auth);
-            let covered = Covered { prf, message, nonce, sk_p, int_auth };
-            authentication::proof(covered, connection, (&id_i, &peer_id), &announced.hashes, ctx)
+            let input = AuthInput { prf, message, nonce, sk_p, int_auth };
+            authentication::local_auth(input, connection, (&id_i, &peer_id), &announced.hashes, ctx)
         };
-        let (certificates, auth) = proof(known.as_ref().map_or(&keys.pi, |(_, mixed)| &mixed.pi))?;
+        let (certificates, auth) = build_auth(known.as_ref().map_or(&keys.pi, |(_, mixed)| &mixed.pi))?;
         //= PP-3
-        let mut of_ppk: Vec<Notify> = known.iter().map(|(id, _)| Notify::ppk_identity(id)).collect();
+        let mut ppk_notifies: Vec<Notify> = known.iter().map(|(id, _)| Notify::ppk_identity(id)).collect();
         if known.is_some() && !connection.ppk.required {
-            of_ppk.push(Notify::new(NotifyType::NO_PPK_AUTH, proof(&keys.pi)?.1.data));
+            ppk_notifies.push(Notify::new(NotifyType::NO_PPK_AUTH, build_auth(&keys.pi)?.1.data));
         }
         let mut payloads = Payloads::default().with(Payload::IdI(id_i));
         certificates.iter().for_each(|certificate| payloads.push(certificate.clone()));
         //= IK-45
-        let authorities = negotiate::authorities(ctx.gateway, path.peer.ip());
-        if !authorities.is_empty() {
-            payloads.push(CertReq { encoding: CertEncoding::X509_SIGNATURE, authorities });
+        let ca_hashes = negotiate::trusted_ca_hashes(ctx.gateway, path.peer.ip());
+        if !ca_hashes.is_empty() {
+            payloads.push(CertReq { encoding: CertEncoding::X509_SIGNATURE, ca_hashes });
         }
-        if let Some(callee) = &callee {
-            payloads.push(Payload::IdR(Id::new(callee)));
+        if let Some(responder_id) = &responder_id {
+            payloads.push(Payload::IdR(Id::new(responder_id)));
         }
         let offered = policy.esp.iter().take(PROPOSALS_MAX);
         let proposals = (1..).zip(offered).map(|(number, esp)| Proposal::esp(number, spi_in, esp, false));
@@ -107,8 +118,11 @@ impl Endpoint {
             .with(Sa::new(proposals.collect()))
             .with(Payload::TsI(Ts::new(policy.local_ts.clone())))
             .with(Payload::TsR(Ts::new(policy.remote_ts.clone())));
-        of_ppk.into_iter().chain(message_id_sync::offer()).for_each(|notify| payloads.push(notify));
-        if callee.as_ref().is_some_and(|peer| self.starts.is_initial_contact(&connection.name, peer, ctx)) {
+        ppk_notifies.into_iter().chain(message_id_sync::offer()).for_each(|notify| payloads.push(notify));
+        if responder_id
+            .as_ref()
+            .is_some_and(|peer| self.starts.is_initial_contact(&connection.name, peer, ctx))
+        {
             payloads.push(Notify::bare(NotifyType::INITIAL_CONTACT));
         }
         let message = Message { header, payloads, encrypted: None };
@@ -117,9 +131,9 @@ impl Endpoint {
 
         let (name, additional) = (policy.name.clone(), AdditionalKe::NONE);
         let child = NewChild { name, spi_in, nonce: nonce_i, private: None, additional };
-        let ours = Authentication { answer, nonce_r, int_auth: int_auth.0, child };
+        let ours = Authentication { init_response: response, nonce_r, int_auth: int_auth.0, child };
         let purpose = Purpose::Authenticate(Box::new(ours));
-        let datagrams = Datagram::each(path.local, path.peer, &octets);
+        let datagrams = Datagram::split(path.local, path.peer, &octets);
         let record = IkeRecord {
             spi,
             peer_spi,
@@ -151,10 +165,10 @@ impl Endpoint {
         let steps = vec![Step::Establish(Box::new(record))];
         let change = Change { guard: self.guard, spi, revision: Revision::default(), at: ctx.utc, steps };
         let replies = Sealed::new(datagrams);
-        Ok(Verdict::Commit(Decision { change, replies, events: vec![answered] }))
+        Ok(Action::Commit(Decision { change, replies, events: vec![answered] }))
     }
 
-    /// The answer: the peer proves who it is, or says no.
+    /// Handles the IKE_AUTH response, which authenticates the responder or refuses the IKE SA.
     //= IK-42
     //= IK-52
     //= IK-53
@@ -166,40 +180,43 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> Conclusion {
         let name = &record.connection;
-        let Some(connection) = ctx.gateway.connection(name) else { return over(Why::Unconfigured) };
+        let Some(connection) = ctx.gateway.connection(name) else {
+            return abort_auth(CloseReason::Unconfigured);
+        };
         let error = payloads.error().map(|notify| notify.kind);
         if payloads.auth().is_none() {
-            let failure = ("the peer refuses IKE_AUTH", error);
+            let failure = ("the peer refused IKE_AUTH", error);
             return Conclusion {
-                steps: vec![Step::Remove { why: Why::Refused }],
+                steps: vec![Step::Remove { why: CloseReason::Refused }],
                 events: vec![self.start_failed(name, failure, ctx)],
                 refused: true,
                 ..Conclusion::default()
             };
         }
-        let Proven { told, certified, mixed } = match proven(record, ours, connection, payloads, ctx) {
-            Ok(proven) => proven,
-            Err(reason) => {
-                let events = vec![self.start_failed(name, (reason, None), ctx)];
-                return Conclusion { events, ..over(Why::NotAuthentic) };
-            }
-        };
+        let VerifiedResponder { identity: claimed_id, certified, mixed } =
+            match verify_responder(record, ours, connection, payloads, ctx) {
+                Ok(verified) => verified,
+                Err(reason) => {
+                    let events = vec![self.start_failed(name, (reason, None), ctx)];
+                    return Conclusion { events, ..abort_auth(CloseReason::NotAuthentic) };
+                }
+            };
         let mut steps = Vec::new();
         let mut record = record.clone();
         if connection.remote_id.identity().is_none() {
-            record.peer_id = told.clone();
-            steps.push(Step::Identified(told));
+            record.peer_id = claimed_id.clone();
+            steps.push(Step::Identified(claimed_id));
         }
-        let ppk_id = connection.ppk.named().filter(|_| mixed.is_some());
+        let ppk_id = connection.ppk.initiator_id().filter(|_| mixed.is_some());
         let secrets = secrets_for(ctx.gateway, connection, &record, ppk_id);
         if let Some(keys) = mixed {
             record.keys = keys;
         }
         if !secrets.is_empty() {
-            steps.push(Step::Mixed(Box::new(record.keys.clone()), secrets));
+            steps.push(Step::SetKeys(Box::new(record.keys.clone()), secrets));
         }
         let record = &record;
-        steps.push(Step::Authenticated(supports(payloads, record.peer_supports.fragmentation)));
+        steps.push(Step::Authenticated(peer_capabilities(payloads, record.peer_supports.fragmentation)));
         steps.extend(certified.map(|path| Step::Certified(Box::new(path))));
         let mut events = vec![Event::Up {
             ike: record.into(),
@@ -209,14 +226,14 @@ impl Endpoint {
             initiator: Side::Us,
         }];
         if error.is_some() {
-            events.push(self.start_failed(name, ("the peer refuses the child", error), ctx));
+            events.push(self.start_failed(name, ("the peer refused the child SA", error), ctx));
             return Conclusion { steps, events, ..Conclusion::default() };
         }
         let policy = connection.children.iter().find(|policy| policy.name == ours.child.name);
         let nonces = Nonces { initiator: &ours.child.nonce, responder: &ours.nonce_r };
         let made = policy.and_then(|policy| {
-            let asked = AskedChild::new(&ours.child, policy);
-            keyed_child(record, &child_of_answer(record, &asked, nonces, payloads, ctx)?)
+            let asked = RequestedChild::new(&ours.child, policy);
+            keyed_child(record, &child_from_response(record, &asked, nonces, payloads, ctx)?)
         });
         match made {
             Some(child) => {
@@ -225,57 +242,61 @@ impl Endpoint {
                 steps.push(Step::AddChild(Box::new(child)));
                 Conclusion { steps, events, ..Conclusion::default() }
             }
-            // The peer may believe in a child that we cannot agree to: only the end of the IKE SA is sure to end it.
+            // The peer may have created a Child SA that we cannot accept. Only closing the IKE SA removes it reliably.
             //= IK-39
             None => {
-                events.push(self.start_failed(name, ("the peer answers with another child", None), ctx));
-                steps.push(Step::SetPhase(Phase::Closing { why: Why::Misbehaved }));
+                events.push(self.start_failed(
+                    name,
+                    ("the peer's child SA does not match our offer", None),
+                    ctx,
+                ));
+                steps.push(Step::SetPhase(Phase::Closing { why: CloseReason::Misbehaved }));
                 Conclusion { steps, events, refused: true, ..Conclusion::default() }
             }
         }
     }
 }
 
-/// A peer that is whom we have called.
-struct Proven {
-    /// As it calls itself.
-    told: Identity,
-    /// By a certificate: which.
+/// An authenticated responder.
+struct VerifiedResponder {
+    /// The identity in IDr.
+    identity: Identity,
+    /// Set if it authenticated with a certificate.
     certified: Option<CertificationPath>,
-    /// The keys with a post-quantum pre-shared key in them, where it has that.
+    /// The keys with the post-quantum pre-shared key mixed in, if the responder uses it.
     mixed: Option<IkeKeys>,
 }
 
 //= PP-2
-fn proven(
+fn verify_responder(
     record: &IkeRecord,
     ours: &Authentication,
     connection: &Connection,
     payloads: &Payloads,
     ctx: &Context<'_>,
-) -> Result<Proven, &'static str> {
+) -> Result<VerifiedResponder, &'static str> {
     let (id, auth) = (payloads.id_r(), payloads.auth().ok_or("no AUTH")?);
     let id = id.ok_or("no IDr")?;
-    let told = id.identity().ok_or("an identity type that we do not know")?;
-    if !connection.remote_id.matches(&told) {
-        return Err("somebody else has answered");
+    let claimed_id = id.identity().ok_or("unsupported identity type")?;
+    if !connection.remote_id.matches(&claimed_id) {
+        return Err("the responder's identity does not match remote.id");
     }
-    let (prf, message, nonce) = (record.suite.prf, &ours.answer, &ours.child.nonce);
+    let (prf, message, nonce) = (record.suite.prf, &ours.init_response, &ours.child.nonce);
     let has_ppk = payloads.has_notify(NotifyType::PPK_IDENTITY);
-    let mixed = ppk::own(connection, (prf, &record.keys), has_ppk, ctx)?.map(|(_, mixed)| mixed);
+    let mixed = ppk::initiator_keys(connection, (prf, &record.keys), has_ppk, ctx)?.map(|(_, mixed)| mixed);
     let (sk_p, int_auth) = (&mixed.as_ref().unwrap_or(&record.keys).pr, &IntAuth(ours.int_auth.clone()));
-    let covered = Covered { prf, message, nonce, sk_p, int_auth };
-    let certified = authentication::verify(covered, connection, (id, &told), (payloads, auth), ctx)?;
-    Ok(Proven { told, certified, mixed })
+    let input = AuthInput { prf, message, nonce, sk_p, int_auth };
+    let certified = authentication::verify(input, connection, (id, &claimed_id), (payloads, auth), ctx)?;
+    Ok(VerifiedResponder { identity: claimed_id, certified, mixed })
 }
 
-/// Tells the peer that there will be no IKE SA.
+/// Closes the IKE SA, and sends the peer AUTHENTICATION_FAILED and a Delete.
 //= IK-53
-fn over(why: Why) -> Conclusion {
+fn abort_auth(why: CloseReason) -> Conclusion {
     let failed = Notify::bare(NotifyType::AUTHENTICATION_FAILED);
     Conclusion {
         steps: vec![Step::SetPhase(Phase::Closing { why })],
-        ask: Some(Ask {
+        next_request: Some(OutgoingRequest {
             exchange: ExchangeType::INFORMATIONAL,
             payloads: Payloads::default().with(failed).with(Delete::Ike),
             purpose: Purpose::DeleteIke,

@@ -1,33 +1,33 @@
-//! Further children of a connection that we have begun: IKE_AUTH has brought the first one (RFC 7296, 1.3.1).
+//! Additional Child SAs of a connection that we initiated (RFC 7296, 1.3.1). IKE_AUTH creates the first one.
 
 use crate::policy::{Child, Connection, EspProposal};
-use crate::record::{ChildPhase, IkeRecord, NewChild, Phase, Purpose, Step, Why};
+use crate::record::{ChildPhase, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step};
 use crate::wire::{ExchangeType, NotifyType, Payloads};
 
-use crate::ike::create_child::{AskedChild, child_of_answer};
-use crate::ike::exchange::{Ask, Conclusion};
+use crate::ike::create_child::{RequestedChild, child_from_response};
+use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::{keyed_child, new_child};
 use crate::ike::informational::delete_ike;
 use crate::ike::ke_retry::other_child_group;
 use crate::ike::keys::Nonces;
-use crate::ike::{Context, Endpoint, Order};
+use crate::ike::{Context, Endpoint, SaCommand};
 
-/// The first child that the policy has and this IKE SA has not.
-pub(in crate::ike) fn missing<'a>(record: &IkeRecord, connection: &'a Connection) -> Option<&'a Child> {
-    let is_there = |policy: &Child| {
+/// Returns the first configured child that this IKE SA lacks.
+pub(in crate::ike) fn missing_child<'a>(record: &IkeRecord, connection: &'a Connection) -> Option<&'a Child> {
+    let exists = |policy: &Child| {
         let mut own = record.children.iter().filter(|child| child.name == policy.name);
         own.any(|child| !matches!(child.phase, ChildPhase::Closing { .. }))
     };
-    connection.children.iter().find(|policy| !is_there(policy))
+    connection.children.iter().find(|policy| !exists(policy))
 }
 
 impl Endpoint {
-    pub(in crate::ike) fn ask_missing_child(
+    pub(in crate::ike) fn missing_child_request(
         &mut self,
         record: &IkeRecord,
         ctx: &mut Context<'_>,
-    ) -> Option<Ask> {
-        let policy = missing(record, ctx.gateway.connection(&record.connection)?)?;
+    ) -> Option<OutgoingRequest> {
+        let policy = missing_child(record, ctx.gateway.connection(&record.connection)?)?;
         let esp: Vec<&EspProposal> = policy.esp.iter().collect();
         let preferred = self.sas.get(&record.spi).and_then(|sa| sa.child_ke.get(&policy.name)?.group);
         let allowed = |group: &_| esp.iter().any(|suite| suite.group.is_none_or(|own| own == *group));
@@ -35,55 +35,60 @@ impl Endpoint {
         let selectors = (&policy.local_ts[..], &policy.remote_ts[..]);
         let wanted = (&esp[..], group, record.suite.additional);
         let (payloads, child) =
-            self.ask_for_child(Payloads::default(), &policy.name, wanted, selectors, ctx)?;
+            self.child_request(Payloads::default(), &policy.name, wanted, selectors, ctx)?;
         let purpose = Purpose::NewChild(Box::new(child));
-        Some(Ask { exchange: ExchangeType::CREATE_CHILD_SA, payloads, purpose })
+        Some(OutgoingRequest { exchange: ExchangeType::CREATE_CHILD_SA, payloads, purpose })
     }
 
     pub(in crate::ike) fn conclude_new_child(
         &mut self,
         record: &IkeRecord,
-        asked: &NewChild,
+        requested: &NewChild,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
     ) -> Conclusion {
         let name = &record.connection;
         let connection = ctx.gateway.connection(name);
-        let policy = connection.and_then(|it| it.children.iter().find(|policy| policy.name == asked.name));
+        let policy =
+            connection.and_then(|it| it.children.iter().find(|policy| policy.name == requested.name));
         if let Some(error) = payloads.error() {
-            let group = asked.private.as_ref().map(|(group, _)| *group);
+            let group = requested.private.as_ref().map(|(group, _)| *group);
             let esp: Vec<&EspProposal> = policy.into_iter().flat_map(|policy| &policy.esp).collect();
             let other = other_child_group(record, error, group, &esp);
             if let Some(sa) = self.sas.get_mut(&record.spi)
-                && sa.child_ke.entry(asked.name.clone()).or_default().refused(other)
+                && sa.child_ke.entry(requested.name.clone()).or_default().refused(other)
             {
-                sa.timers.wish(Order::Complete(record.spi));
+                sa.timers.enqueue(SaCommand::CreateMissingChildren(record.spi));
                 return Conclusion { refused: true, ..Conclusion::default() };
             }
-            let failure = ("the peer refuses a further child", Some(error.kind));
+            let failure = ("the peer refused an additional child SA", Some(error.kind));
             let events = vec![self.start_failed(name, failure, ctx)];
-            // Some make children in IKE_AUTH alone.
+            // Some peers create Child SAs only in IKE_AUTH.
             //= IK-79
             let useless = error.kind == NotifyType::NO_ADDITIONAL_SAS && record.children.is_empty();
-            let (steps, ask) = match useless {
-                true => (vec![Step::SetPhase(Phase::Closing { why: Why::Refused })], Some(delete_ike())),
+            let (steps, next_request) = match useless {
+                true => {
+                    (vec![Step::SetPhase(Phase::Closing { why: CloseReason::Refused })], Some(delete_ike()))
+                }
                 false => (Vec::new(), None),
             };
-            return Conclusion { steps, events, ask, refused: true };
+            return Conclusion { steps, events, next_request, refused: true };
         }
-        if let Some(retry) = self.sas.get_mut(&record.spi).and_then(|sa| sa.child_ke.get_mut(&asked.name)) {
+        if let Some(retry) = self.sas.get_mut(&record.spi).and_then(|sa| sa.child_ke.get_mut(&requested.name))
+        {
             retry.accepted();
         }
         let nonce_r = payloads.nonce().filter(|nonce| nonce.fits(record.suite.prf));
         let made = policy.zip(nonce_r).and_then(|(policy, nonce_r)| {
-            let nonces = Nonces { initiator: &asked.nonce, responder: &nonce_r.0 };
-            child_of_answer(record, &AskedChild::new(asked, policy), nonces, payloads, ctx)
+            let nonces = Nonces { initiator: &requested.nonce, responder: &nonce_r.0 };
+            child_from_response(record, &RequestedChild::new(requested, policy), nonces, payloads, ctx)
         });
-        // As in a rekey: the peer may believe in it.
-        let Some(half_made) = made else { return Conclusion::misbehaved() };
+        // As in a rekey, the peer may have created a Child SA that we cannot accept.
+        let Some(half_made) = made else { return Conclusion::protocol_violation() };
         if half_made.next().is_some() {
-            return self.go_on(record, half_made, (false, None), payloads, ctx);
+            return self.continue_key_exchanges(record, half_made, (false, None), payloads, ctx);
         }
-        keyed_child(record, &half_made).map_or_else(Conclusion::misbehaved, |child| new_child(record, child))
+        keyed_child(record, &half_made)
+            .map_or_else(Conclusion::protocol_violation, |child| new_child(record, child))
     }
 }

@@ -1,6 +1,6 @@
-//! IKE_SA_INIT, as initiator (RFC 7296, 1.2 and 2.6): again with a cookie, again with another group, in any order.
+//! IKE_SA_INIT, as initiator (RFC 7296, 1.2 and 2.6), with retries for a cookie or another group in any order.
 //!
-//! Nothing proves who answers. All that it brings about in the log is one half-made IKE SA for each request of ours (I11).
+//! The response is unauthenticated. It can add at most one `Connecting` IKE SA to the log per request of ours (I11).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,13 +14,13 @@ use crate::spec::{COOKIE_LEN_MAX, COOKIE_LEN_MIN, PORT_IKE, PORT_NAT_T};
 use crate::types::{MessageId, Spi};
 use crate::wire::{Auth, ExchangeType, Header, Ke, Message, Nonce, Notify, NotifyType, Payload, Payloads};
 
-use super::UnderWay;
-use super::auth::Agreed;
+use super::Attempt;
+use super::auth::Negotiated;
 use crate::ike::keys::{IntAuth, Nonces};
 use crate::ike::responder::half_open::Announced;
-use crate::ike::{Context, DropReason, Endpoint, ExchangeResult, Verdict, keys, nat, negotiate};
+use crate::ike::{Action, Context, DropReason, Endpoint, ExchangeResult, keys, nat, negotiate};
 
-/// A request that waits for its answer.
+/// An outstanding IKE_SA_INIT request.
 pub(in crate::ike) struct Init {
     pub spi: Spi,
     nonce: Nonce,
@@ -31,13 +31,13 @@ pub(in crate::ike) struct Init {
 }
 
 impl Endpoint {
-    pub(in crate::ike) fn begin_init(
+    pub(in crate::ike) fn initiate(
         &mut self,
         connection: &Connection,
         peer: IpAddr,
         ctx: &mut Context<'_>,
-    ) -> Option<Verdict> {
-        // What is there for old peers comes last, as in the offer.
+    ) -> Option<Action> {
+        // Legacy suites come last, as in the offer.
         let first = connection.ike.iter().min_by_key(|suite| suite.is_legacy())?;
         let Some(&local) = ctx.gateway.addresses.iter().find(|local| local.is_ipv4() == peer.is_ipv4())
         else {
@@ -53,16 +53,16 @@ impl Endpoint {
             rounds: 0,
             request: Datagram::new(ends[0], ends[1], Vec::new()),
         };
-        Some(self.ask_init(connection, init, ctx))
+        Some(self.send_init(connection, init, ctx))
     }
 
-    /// Sends the request, the first time or once more with what the peer has asked for. Everything else stays as it was,
-    /// all proposals included: else somebody between us could choose for us.
+    /// Sends the request, initially or again with the cookie or group that the peer requested. Everything else,
+    /// including all proposals, stays the same; otherwise an on-path attacker could force a downgrade.
     //= IK-21
     //= IK-23
-    fn ask_init(&mut self, connection: &Connection, mut init: Init, ctx: &mut Context<'_>) -> Verdict {
+    fn send_init(&mut self, connection: &Connection, mut init: Init, ctx: &mut Context<'_>) -> Action {
         if init.rounds > limits::START_ROUNDS_MAX {
-            let reason = "the peer asks for cookies and groups without end";
+            let reason = "too many COOKIE or INVALID_KE_PAYLOAD responses";
             return self.init_failed(connection, (reason, None), ExchangeResult::PeerRefused, ctx);
         }
         let header = Header {
@@ -88,23 +88,23 @@ impl Endpoint {
             payloads.push(Notify::bare(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED));
         }
         //= PP-1
-        if connection.ppk.named().is_some_and(|id| ctx.gateway.ppk(id).is_some()) {
+        if connection.ppk.initiator_id().is_some_and(|id| ctx.gateway.ppk(id).is_some()) {
             payloads.push(Notify::bare(NotifyType::USE_PPK));
         }
         init.request.octets = Message { header, payloads, encrypted: None }.emit();
         let datagrams = vec![init.request.clone()];
-        self.starts.await_answer(&connection.name, UnderWay::Init(Box::new(init)), ctx.now);
-        Verdict::Send { datagrams, events: Vec::new() }
+        self.starts.await_response(&connection.name, Attempt::Init(Box::new(init)), ctx.now);
+        Action::Send { datagrams, events: Vec::new() }
     }
 
-    /// The answer to an IKE_SA_INIT of ours.
-    pub(in crate::ike) fn init_answer(
+    /// Handles the response to our IKE_SA_INIT request.
+    pub(in crate::ike) fn init_response(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
-        let (name, init) = self.starts.asked(header.spi_i).ok_or(DropReason::Unsolicited)?;
+    ) -> Result<Action, DropReason> {
+        let (name, init) = self.starts.find_init(header.spi_i).ok_or(DropReason::Unsolicited)?;
         if header.initiator || header.message_id != MessageId(0) || datagram.peer != init.request.peer {
             return Err(DropReason::Unsolicited);
         }
@@ -115,14 +115,14 @@ impl Endpoint {
             return self.init_refused(connection, payloads, ctx);
         }
         let init = self.starts.take_init(&connection.name).ok_or(DropReason::Internal)?;
-        let agreed = agree(connection, init, (header, datagram), payloads);
-        let asked = agreed.and_then(|agreed| self.ask_next(connection, agreed, ctx));
-        Ok(asked.unwrap_or_else(|reason| {
+        let negotiated = accept_response(connection, init, (header, datagram), payloads);
+        let sent = negotiated.and_then(|negotiated| self.send_next_request(connection, negotiated, ctx));
+        Ok(sent.unwrap_or_else(|reason| {
             self.init_failed(connection, (reason, None), ExchangeResult::Refused, ctx)
         }))
     }
 
-    /// The peer wants a proof that we are there, or another group, or nothing of us.
+    /// Handles a response that requests a cookie or another group, or reports an error.
     //= IK-21
     //= IK-23
     fn init_refused(
@@ -130,7 +130,7 @@ impl Endpoint {
         connection: &Connection,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let name = &connection.name;
         if let Some(cookie) = payloads.notify(NotifyType::COOKIE) {
             if !(COOKIE_LEN_MIN..=COOKIE_LEN_MAX).contains(&cookie.data.len()) {
@@ -138,23 +138,24 @@ impl Endpoint {
             }
             let init = self.starts.take_init(name).ok_or(DropReason::Internal)?;
             let init = Init { cookie: Some(cookie.clone()), rounds: init.rounds + 1, ..init };
-            return Ok(self.ask_init(connection, init, ctx));
+            return Ok(self.send_init(connection, init, ctx));
         }
         let error = payloads.error().ok_or(DropReason::Malformed)?;
         let init = self.starts.take_init(name).ok_or(DropReason::Internal)?;
         if error.kind != NotifyType::INVALID_KE_PAYLOAD {
-            let failure = ("the peer refuses IKE_SA_INIT", Some(error.kind));
+            let failure = ("the peer refused IKE_SA_INIT", Some(error.kind));
             return Ok(self.init_failed(connection, failure, ExchangeResult::PeerRefused, ctx));
         }
-        // One that we did not offer, or the same again, is somebody's try to weaken us or to keep us busy.
+        // A group that we did not offer, or the same one again, indicates a downgrade or denial-of-service attempt.
         let offered = |group: &Group| connection.ike.iter().any(|suite| suite.group == *group);
         let group = error.group().and_then(|id| id.group()).filter(offered);
         let Some(group) = group.filter(|group| *group != init.private.group()) else {
-            let failure = ("the peer asks for a group that makes no sense", Some(error.kind));
+            let failure =
+                ("the peer requested a group that was not offered or was already sent", Some(error.kind));
             return Ok(self.init_failed(connection, failure, ExchangeResult::PeerRefused, ctx));
         };
         let private = PrivateKey::generate(group, ctx.rng);
-        Ok(self.ask_init(connection, Init { private, rounds: init.rounds + 1, ..init }, ctx))
+        Ok(self.send_init(connection, Init { private, rounds: init.rounds + 1, ..init }, ctx))
     }
 
     fn init_failed(
@@ -163,34 +164,35 @@ impl Endpoint {
         failure: (&'static str, Option<NotifyType>),
         result: ExchangeResult,
         ctx: &mut Context<'_>,
-    ) -> Verdict {
+    ) -> Action {
         self.attempt_failed(connection, failure, (ExchangeType::IKE_SA_INIT, result), ctx)
     }
 }
 
-/// The answer proper: keys, and where to go on.
+/// Validates a successful response, derives the keys and selects the path.
 //= IK-28
 //= IK-39
-fn agree(
+fn accept_response(
     connection: &Connection,
     init: Init,
     (header, datagram): (&Header, &Datagram),
     payloads: &Payloads,
-) -> Result<Agreed, &'static str> {
+) -> Result<Negotiated, &'static str> {
     let group = init.private.group();
     let (ke, nonce) = payloads.ke().zip(payloads.nonce()).ok_or("KE or Nr is missing")?;
     let answer = payloads.sa().filter(|answer| answer.accepted().is_some());
-    let taken = answer.and_then(|answer| negotiate::ike_of(connection, answer, Some(group)));
+    let taken = answer.and_then(|answer| negotiate::ike_for_connection(connection, answer, Some(group)));
     let fits = taken.filter(|(taken, _)| taken.group == group && ke.group.group() == Some(group));
-    let (taken, _) = fits.ok_or("the peer took what we did not offer")?;
+    let (taken, _) = fits.ok_or("the peer selected a proposal that was not offered")?;
     if header.spi_r.is_zero() || !nonce.fits(taken.prf) {
-        return Err("the peer has no SPI, or a nonce that is too short");
+        return Err("the responder's SPI is zero or its nonce is too short");
     }
-    let shared = init.private.agree(&ke.data).map_err(|_| "a public value that is none of its group")?;
+    let shared =
+        init.private.agree(&ke.data).map_err(|_| "invalid public value for the key exchange group")?;
     let (suite, announced) = (IkeSuite::from(taken), Announced::of(payloads));
     //= KE-1
     if !suite.additional.is_none() && !announced.intermediate {
-        return Err("the peer took additional key exchanges, and does not know IKE_INTERMEDIATE");
+        return Err("the peer selected additional key exchanges but does not support IKE_INTERMEDIATE");
     }
     let nonces = Nonces { initiator: &init.nonce.0, responder: &nonce.0 };
     let keys = keys::initial(suite, &shared, nonces, init.spi, header.spi_r);
@@ -198,18 +200,18 @@ fn agree(
     let (peer_behind_nat, we_behind_nat) = nat::detect(header, payloads, local, peer);
     let port = if peer_behind_nat || we_behind_nat { PORT_NAT_T } else { PORT_IKE };
     let [local, peer] = [local, peer].map(|end| SocketAddr::new(end.ip(), port));
-    Ok(Agreed {
+    Ok(Negotiated {
         spi: init.spi,
         peer_spi: header.spi_r,
         suite,
         keys,
         path: Path { local, peer, peer_behind_nat, we_behind_nat },
         request: init.request.octets,
-        answer: datagram.octets.clone(),
+        response: datagram.octets.clone(),
         nonce_i: init.nonce.0,
         nonce_r: nonce.0.clone(),
         announced,
-        next: Agreed::FIRST,
+        next: Negotiated::FIRST,
         int_auth: IntAuth::default(),
     })
 }

@@ -1,6 +1,6 @@
 //! IKE_INTERMEDIATE, as initiator: additional key exchanges before IKE_AUTH (RFC 9242; RFC 9370, 2.2.2).
 //!
-//! As with IKE_SA_INIT nobody else knows of it yet: a new owner begins the connection anew.
+//! As with IKE_SA_INIT, the state is not replicated: a new owner initiates the connection again.
 
 use crypto::cipher::OpenKey;
 use crypto::kex::{Group, PrivateKey};
@@ -10,69 +10,74 @@ use crate::policy::Connection;
 use crate::record::Side;
 use crate::wire::{ExchangeType, Header, Ke, Message, NotifyType, Payloads};
 
-use super::UnderWay;
-use super::auth::Agreed;
-use crate::ike::fragments::Inside;
+use super::Attempt;
+use super::auth::Negotiated;
+use crate::ike::fragments::Decrypted;
 use crate::ike::keys::Nonces;
-use crate::ike::{Context, DropReason, Endpoint, Event, ExchangeResult, Verdict, fragments, keys, sa};
+use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, fragments, keys, sa};
 
-/// A request that waits for its answer.
+/// An outstanding IKE_INTERMEDIATE request.
 pub(in crate::ike) struct Intermediate {
-    pub agreed: Agreed,
+    pub negotiated: Negotiated,
     pub request: Vec<Datagram>,
-    /// As AUTH covers it.
+    /// The request in the form that AUTH covers.
     in_clear: Vec<u8>,
     private: PrivateKey,
     open: OpenKey,
 }
 
 impl Endpoint {
-    /// The next key exchange, or IKE_AUTH when there is none left.
+    /// Sends the next additional key exchange, or IKE_AUTH if there is none left.
     //= KE-4
-    pub(in crate::ike) fn ask_next(
+    pub(in crate::ike) fn send_next_request(
         &mut self,
         connection: &Connection,
-        agreed: Agreed,
+        negotiated: Negotiated,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, &'static str> {
-        let Some(group) = agreed.next_group() else { return self.ask_auth(connection, agreed, ctx) };
-        let made = sa::keys(&agreed.keys, agreed.suite.protection, Side::Us, self.guard.epoch, ctx);
-        let (mut seal, open) = made.ok_or("keys that do not fit the suite")?;
+    ) -> Result<Action, &'static str> {
+        let Some(group) = negotiated.next_group() else { return self.send_auth(connection, negotiated, ctx) };
+        let made = sa::keys(&negotiated.keys, negotiated.suite.protection, Side::Us, self.guard.epoch, ctx);
+        let (mut seal, open) = made.ok_or("the keys do not fit the suite")?;
         let private = PrivateKey::generate(group, ctx.rng);
         let payloads = Payloads::default().with(Ke::new(group, private.public()));
-        let header = agreed.header(ExchangeType::IKE_INTERMEDIATE);
+        let header = negotiated.header(ExchangeType::IKE_INTERMEDIATE);
         let message = Message { header, payloads, encrypted: None };
-        let (path, fragmentation) = (agreed.path, agreed.announced.fragmentation);
+        let (path, fragmentation) = (negotiated.path, negotiated.announced.fragmentation);
         let octets = fragments::seal(&message, path.local, fragmentation, None, &mut seal);
         let request =
-            Datagram::each(path.local, path.peer, &octets.ok_or("the request could not be sealed")?);
-        let events = vec![agreed.answered()];
-        let ours =
-            Intermediate { agreed, request: request.clone(), in_clear: message.in_clear(), private, open };
-        self.starts.await_answer(&connection.name, UnderWay::Intermediate(Box::new(ours)), ctx.now);
-        Ok(Verdict::Send { datagrams: request, events })
+            Datagram::split(path.local, path.peer, &octets.ok_or("the request could not be sealed")?);
+        let events = vec![negotiated.completed_event()];
+        let ours = Intermediate {
+            negotiated,
+            request: request.clone(),
+            in_clear: message.in_clear(),
+            private,
+            open,
+        };
+        self.starts.await_response(&connection.name, Attempt::Intermediate(Box::new(ours)), ctx.now);
+        Ok(Action::Send { datagrams: request, events })
     }
 
-    /// The answer to an IKE_INTERMEDIATE of ours.
-    pub(in crate::ike) fn intermediate_answer(
+    /// Handles the response to our IKE_INTERMEDIATE request.
+    pub(in crate::ike) fn intermediate_response(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
-        let (name, ours) = self.starts.exchanging(header.spi_i).ok_or(DropReason::Unsolicited)?;
-        let expected = ours.agreed.header(ExchangeType::IKE_INTERMEDIATE).reply();
+    ) -> Result<Action, DropReason> {
+        let (name, ours) = self.starts.find_intermediate(header.spi_i).ok_or(DropReason::Unsolicited)?;
+        let expected = ours.negotiated.header(ExchangeType::IKE_INTERMEDIATE).reply();
         if *header != expected {
             return Err(DropReason::Unsolicited);
         }
         let connection = ctx.gateway.connection(name).ok_or(DropReason::NoConnection)?;
-        let inside = self.fragments.open(header, &datagram.octets, &ours.open, ctx.now)?;
-        let Some(inside) = inside else { return Ok(Verdict::Wait) };
+        let decrypted = self.fragments.open(header, &datagram.octets, &ours.open, ctx.now)?;
+        let Some(decrypted) = decrypted else { return Ok(Action::Wait) };
         let ours = self.starts.take_intermediate(&connection.name).ok_or(DropReason::Internal)?;
-        let asked = ours
-            .agree(datagram, &inside)
-            .and_then(|agreed| self.ask_next(connection, agreed, ctx).map_err(|reason| (reason, None)));
-        Ok(asked.unwrap_or_else(|failure| {
+        let sent = ours.complete(datagram, &decrypted).and_then(|negotiated| {
+            self.send_next_request(connection, negotiated, ctx).map_err(|reason| (reason, None))
+        });
+        Ok(sent.unwrap_or_else(|failure| {
             let result = failure.1.map_or(ExchangeResult::Refused, |_| ExchangeResult::PeerRefused);
             self.attempt_failed(connection, failure, (header.exchange, result), ctx)
         }))
@@ -80,36 +85,37 @@ impl Endpoint {
 }
 
 impl Intermediate {
-    /// All keys anew, with what this exchange has come to in them.
+    /// Completes the key exchange and derives the new keys.
     //= KE-4
-    fn agree(
+    fn complete(
         self,
         datagram: &Datagram,
-        inside: &Inside,
-    ) -> Result<Agreed, (&'static str, Option<NotifyType>)> {
-        let Intermediate { mut agreed, in_clear, private, .. } = self;
-        let payloads = inside.payloads.as_ref().map_err(|_| ("the answer cannot be read", None))?;
+        decrypted: &Decrypted,
+    ) -> Result<Negotiated, (&'static str, Option<NotifyType>)> {
+        let Intermediate { mut negotiated, in_clear, private, .. } = self;
+        let payloads = decrypted.payloads.as_ref().map_err(|_| ("malformed response", None))?;
         if let Some(error) = payloads.error() {
-            return Err(("the peer refuses IKE_INTERMEDIATE", Some(error.kind)));
+            return Err(("the peer refused IKE_INTERMEDIATE", Some(error.kind)));
         }
         let ke = payloads.ke().filter(|ke| ke.group.group() == Some(private.group()));
-        let ke = ke.ok_or(("another key exchange than the one that was agreed on", None))?;
+        let ke = ke.ok_or(("IKE_INTERMEDIATE lacks the negotiated key exchange", None))?;
         let shared =
-            private.agree(&ke.data).map_err(|_| ("a public value that is none of its group", None))?;
+            private.agree(&ke.data).map_err(|_| ("invalid public value for the key exchange group", None))?;
 
-        let Agreed { suite, keys, spi, peer_spi, .. } = &agreed;
-        let response = inside.in_clear(&datagram.octets);
-        let int_auth = agreed.int_auth.and(suite.prf, keys, agreed.next, &in_clear, &response);
-        let nonces = Nonces { initiator: &agreed.nonce_i, responder: &agreed.nonce_r };
+        let Negotiated { suite, keys, spi, peer_spi, .. } = &negotiated;
+        let response = decrypted.in_clear(&datagram.octets);
+        let int_auth =
+            negotiated.int_auth.with_exchange(suite.prf, keys, negotiated.next, &in_clear, &response);
+        let nonces = Nonces { initiator: &negotiated.nonce_i, responder: &negotiated.nonce_r };
         let keys = keys::updated(keys, *suite, &shared, nonces, *spi, *peer_spi);
-        (agreed.keys, agreed.int_auth) = (keys, int_auth);
-        agreed.next = agreed.next.next().ok_or(("no message ID is left", None))?;
-        Ok(agreed)
+        (negotiated.keys, negotiated.int_auth) = (keys, int_auth);
+        negotiated.next = negotiated.next.next().ok_or(("message IDs exhausted", None))?;
+        Ok(negotiated)
     }
 }
 
-impl Agreed {
-    /// Of the next request.
+impl Negotiated {
+    /// Returns the header of the next request.
     pub fn header(&self, exchange: ExchangeType) -> Header {
         Header {
             spi_i: self.spi,
@@ -121,18 +127,18 @@ impl Agreed {
         }
     }
 
-    /// The exchange before the next request has come to its end.
-    pub fn answered(&self) -> Event {
+    /// Returns the event for the exchange that has just completed.
+    pub fn completed_event(&self) -> Event {
         let exchange = match self.next {
-            Agreed::FIRST => ExchangeType::IKE_SA_INIT,
+            Negotiated::FIRST => ExchangeType::IKE_SA_INIT,
             _ => ExchangeType::IKE_INTERMEDIATE,
         };
         Event::Exchange { exchange, result: ExchangeResult::Done }
     }
 
-    /// The additional key exchange that comes next; `None`: it is IKE_AUTH.
+    /// Returns the group of the next additional key exchange, or `None` if IKE_AUTH is next.
     fn next_group(&self) -> Option<Group> {
-        let done = self.next.0.checked_sub(Agreed::FIRST.0)?;
+        let done = self.next.0.checked_sub(Negotiated::FIRST.0)?;
         self.suite.additional.groups().nth(usize::try_from(done).ok()?)
     }
 }

@@ -1,24 +1,24 @@
-//! Replaces the stale children that a new IKE SA has inherited, one at a time.
+//! Replaces the stale Child SAs that a new IKE SA has inherited, one at a time.
 //!
 //! ```text
-//!   rekey ── refused, or unknown to the peer ─> new child with the same selectors ── refused ─> delete the IKE SA
+//!   rekey ── refused, or unknown to the peer ─> new Child SA with the same selectors ── refused ─> delete the IKE SA
 //! ```
 //!
-//! The request for a new child is the rekey request without REKEY_SA, and has the same `Purpose`. So its response is checked
-//! against the selectors of the stale child, the stale child is deleted afterwards, and any owner can conclude it.
+//! The request for a new Child SA is the rekey request without REKEY_SA, and has the same `Purpose`. So its response is
+//! checked against the selectors of the stale Child SA, that SA is deleted afterwards, and any owner can conclude it.
 
 use crate::limits::recovery::{CHILD_REQUESTS_MAX, RETRY_MS};
-use crate::record::{ChildPhase, ChildRecord, ChildRekey, IkeRecord, Phase, Why};
+use crate::record::{ChildPhase, ChildRecord, ChildRekey, CloseReason, IkeRecord, Phase};
 use crate::types::{ChildSpi, Millis, Revision};
 use crate::wire::{NotifyType, Payload, Payloads};
 
 use super::failed;
 use crate::ike::exchange::Conclusion;
 use crate::ike::informational::delete_ike;
-use crate::ike::terminate::closing;
-use crate::ike::{Context, Endpoint, Event, Order, Verdict};
+use crate::ike::terminate::closing_steps;
+use crate::ike::{Action, Context, Endpoint, Event, SaCommand};
 
-/// How far the replacement of the current child has come.
+/// Progress in replacing the current Child SA.
 #[derive(Default)]
 pub(super) struct StaleChildren {
     /// No request is made before this time.
@@ -38,24 +38,24 @@ enum Method {
     GiveUp,
 }
 
-/// The next stale child to replace. Children that are replaced or closing are only deleted.
+/// Returns the next stale Child SA to replace. Those that are replaced or closing are only deleted.
 pub(super) fn next_stale<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> Option<&'a ChildRecord> {
     let mut live = record.children.iter().filter(|child| child.phase == ChildPhase::Live);
     live.find(|child| record.phase == Phase::Established && ctx.view.is_stale_child(child.spi_in))
 }
 
 impl Endpoint {
-    /// Requests the replacement of the next stale child, or reports that none is left.
+    /// Requests the replacement of the next stale Child SA, or reports that none is left.
     pub(super) fn replace_stale_child(
         &mut self,
         record: &IkeRecord,
         ctx: &mut Context<'_>,
-    ) -> Option<Verdict> {
+    ) -> Option<Action> {
         let Some(child) = next_stale(record, ctx) else {
             self.recovery.children.remove(&record.spi);
             let events = vec![Event::Recovered { ike: record.into() }];
             return (record.phase == Phase::Established)
-                .then_some(Verdict::Send { datagrams: vec![], events });
+                .then_some(Action::Send { datagrams: vec![], events });
         };
         let stale = self.recovery.children.get_mut(&record.spi)?;
         if stale.child != Some(child.spi_in) {
@@ -65,28 +65,29 @@ impl Endpoint {
         stale.requests += u32::from(stale.decided_on.replace(record.revision) != Some(record.revision));
         let method = if stale.requests > CHILD_REQUESTS_MAX { Method::GiveUp } else { stale.method };
         let (mut steps, mut events) = (Vec::new(), Vec::new());
-        let ask = if method == Method::GiveUp {
-            steps = closing(record, Why::Refused);
+        let request = if method == Method::GiveUp {
+            steps = closing_steps(record, CloseReason::Refused);
             events.push(failed(record, "the peer refuses to replace a child SA"));
             delete_ike()
-        } else if let Some(mut ask) = self.ask_child_rekey(record, child, ctx) {
+        } else if let Some(mut request) = self.child_rekey_request(record, child, ctx) {
             let rekey_sa =
                 |it: &Payload| matches!(it, Payload::Notify(it) if it.kind == NotifyType::REKEY_SA);
-            let kept = ask.payloads.iter().filter(|payload| method == Method::Rekey || !rekey_sa(payload));
-            ask.payloads = kept.cloned().collect();
-            ask
+            let kept =
+                request.payloads.iter().filter(|payload| method == Method::Rekey || !rekey_sa(payload));
+            request.payloads = kept.cloned().collect();
+            request
         } else {
-            // The configuration has no such child any more.
-            self.order(Order::TerminateChild(record.spi, child.spi_in), ctx);
+            // The child is no longer configured.
+            self.command(SaCommand::TerminateChild(record.spi, child.spi_in), ctx);
             return None;
         };
-        let (asked, datagrams) = self.ask(record, ask)?;
+        let (asked, datagrams) = self.seal_request(record, request)?;
         steps.push(asked);
         self.sas.get_mut(&record.spi)?.busy = true;
         Some(self.commit(record, steps, datagrams, events, ctx))
     }
 
-    /// Concludes a request for the replacement of a stale child. After a refusal, chooses what to request next.
+    /// Concludes a request to replace a stale Child SA. After a refusal, chooses what to request next.
     pub(in crate::ike) fn conclude_stale_child(
         &mut self,
         record: &IkeRecord,
@@ -96,7 +97,7 @@ impl Endpoint {
     ) -> Conclusion {
         let error = payloads.error().map(|error| error.kind);
         let conclusion = match error {
-            // The peer rekeyed it in the lost history. It stays in the record as the model for a new child.
+            // The peer rekeyed it in the lost history. It stays in the record as the template for a new Child SA.
             Some(NotifyType::CHILD_SA_NOT_FOUND) => Conclusion { refused: true, ..Conclusion::default() },
             _ => self.conclude_child_rekey(record, rekey, payloads, ctx),
         };
@@ -106,9 +107,9 @@ impl Endpoint {
             return conclusion;
         };
         // The ordinary conclusion has scheduled its own retry: at once, if the peer has named another group.
-        let retry = Order::RekeyChild(record.spi, rekey.old_spi_in);
-        let other_group = sa.timers.wishes.contains(&retry);
-        sa.timers.wishes.retain(|order| *order != retry);
+        let retry = SaCommand::RekeyChild(record.spi, rekey.old_spi_in);
+        let other_group = sa.timers.commands.contains(&retry);
+        sa.timers.commands.retain(|command| *command != retry);
         sa.timers.children.entry(rekey.old_spi_in).and_modify(|lifetime| lifetime.rekey = None);
         stale.not_before = ctx.now;
         match (error, stale.method) {

@@ -1,6 +1,6 @@
 //! A stale IKE SA: drops every request of the peer, finds the peer's message ID, and then rekeys or deletes the SA.
 //!
-//! The peer's recorded messages are authentic under these keys, so little is taken from any message:
+//! Recorded messages of the peer still authenticate under these keys, so messages are given little trust:
 //!
 //! | message | effect |
 //! |---|---|
@@ -14,26 +14,26 @@ use std::sync::Arc;
 
 use crate::datagram::Datagram;
 use crate::limits::recovery::{
-    CLOSING_PATIENCE_MS, IKE_REFUSALS_MAX, INITIATOR_PATIENCE_MS, PATIENCE_MS, PROBE_INTERVAL_MS,
-    REQUEST_PATIENCE_MS, RETRY_MS,
+    CLOSING_TIMEOUT_MS, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, REQUEST_TIMEOUT_MS,
+    RETRY_MS, TIMEOUT_MS,
 };
 use crate::policy::Start;
-use crate::record::{IkeRecord, Outstanding, Phase, Step, Why};
+use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Step};
 use crate::types::{MessageId, Millis};
 use crate::wire::Header;
 
 use super::children::next_stale;
 use super::failed;
 use super::probe::Search;
-use crate::ike::exchange::down;
-use crate::ike::informational::{delete_ike, liveness};
-use crate::ike::terminate::closing;
+use crate::ike::exchange::down_event;
+use crate::ike::informational::{delete_ike, liveness_request};
+use crate::ike::terminate::closing_steps;
 use crate::ike::timer::Timers;
-use crate::ike::{Context, DropReason, Endpoint, Verdict, mobike};
+use crate::ike::{Action, Context, DropReason, Endpoint, mobike};
 
 pub(super) struct StaleIke {
-    /// A request of the peer, or a packet for one of the children, has arrived.
-    pub heard: bool,
+    /// A request from the peer, or a packet for one of the Child SAs, has arrived.
+    pub peer_active: bool,
     search: Search,
     /// Requests from this ID on were made by this engine. An earlier one may have been answered in the lost history, and the
     /// recorded response would derive the keys of that history again.
@@ -42,8 +42,8 @@ pub(super) struct StaleIke {
     request: Option<MessageId>,
     /// The SA is replaced or closing. Probes are Deletes then, and any response ends it.
     ending: bool,
-    /// How long the peer may stay silent.
-    patience_ms: u64,
+    /// How long the peer may stay silent, in milliseconds.
+    timeout_ms: u64,
     /// When an established SA is closed, and an ending one is removed.
     deadline: Millis,
     /// No commit is proposed before this time.
@@ -53,38 +53,38 @@ pub(super) struct StaleIke {
 
 impl StaleIke {
     pub fn new(record: &IkeRecord, ctx: &Context<'_>) -> StaleIke {
-        // A connection that we start ourselves can wait for the network with IKE_SA_INIT instead.
+        // A connection that we initiate can wait for the network with IKE_SA_INIT instead.
         let connection = ctx.gateway.connection(&record.connection);
-        let patience_ms = match connection {
+        let timeout_ms = match connection {
             Some(_) if next_stale(record, ctx).is_none() => 0,
-            Some(connection) if connection.start == Start::None => PATIENCE_MS,
-            Some(_) => INITIATOR_PATIENCE_MS,
+            Some(connection) if connection.start == Start::None => TIMEOUT_MS,
+            Some(_) => INITIATOR_TIMEOUT_MS,
             None => 0,
         };
         // An outstanding request may never have arrived.
         let floor = record.outstanding.as_ref().map_or(record.next_request, |it| it.message_id);
         StaleIke {
-            heard: false,
+            peer_active: false,
             search: Search::new(floor, ctx.now),
             first_own: record.next_request,
             request: None,
             ending: false,
-            patience_ms,
-            deadline: ctx.now.after(patience_ms),
+            timeout_ms,
+            deadline: ctx.now.after(timeout_ms),
             not_before: ctx.now,
             refusals: 0,
         }
     }
 
-    /// Takes in what a commit has changed.
-    pub fn follow(&mut self, record: &IkeRecord, now: Millis) {
+    /// Updates the state after a commit.
+    pub fn update(&mut self, record: &IkeRecord, now: Millis) {
         let request = self.own_request(record).map(|request| request.message_id);
         match (std::mem::replace(&mut self.request, request), request) {
             (before, Some(id)) if before != request => {
                 self.search.requested(id, now);
                 self.not_before = now;
                 if before.is_none() {
-                    self.deadline = now.after(REQUEST_PATIENCE_MS.min(self.patience_ms));
+                    self.deadline = now.after(REQUEST_TIMEOUT_MS.min(self.timeout_ms));
                 }
             }
             (Some(_), None) if record.phase != Phase::Established => {
@@ -98,15 +98,15 @@ impl StaleIke {
             _ => {}
         }
         if !self.ending && matches!(record.phase, Phase::Replaced { .. } | Phase::Closing { .. }) {
-            (self.ending, self.deadline, self.not_before) = (true, now.after(CLOSING_PATIENCE_MS), now);
+            (self.ending, self.deadline, self.not_before) = (true, now.after(CLOSING_TIMEOUT_MS), now);
             if request.is_none() || self.search.found {
                 self.search = Search::new(self.search.floor, now);
             }
         }
     }
 
-    pub fn hear(&mut self, now: Millis) {
-        if !std::mem::replace(&mut self.heard, true) {
+    pub fn mark_peer_active(&mut self, now: Millis) {
+        if !std::mem::replace(&mut self.peer_active, true) {
             self.search.restart(now);
         }
     }
@@ -119,7 +119,7 @@ impl StaleIke {
         (!self.search.found).then_some(self.search.at)
     }
 
-    /// When `advance_stale` has something to commit.
+    /// Returns when `advance_stale` next has something to commit.
     pub fn commit_at(&self, timers: &Timers) -> Millis {
         let at = match self.search.found || !self.ending && timers.close.is_some() {
             true => Millis(0),
@@ -134,19 +134,20 @@ impl StaleIke {
 }
 
 impl Endpoint {
-    /// A message for a stale IKE SA.
+    /// Handles a message for a stale IKE SA.
     pub(in crate::ike) fn stale_message(
         &mut self,
         record: &Arc<IkeRecord>,
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let sa = self.sas.get(&record.spi).ok_or(DropReason::Stale)?;
         let stale = self.recovery.ike.get_mut(&record.spi).ok_or(DropReason::Stale)?;
         if !header.response {
-            if !stale.heard && self.fragments.open(header, &datagram.octets, &sa.open, ctx.now).is_ok() {
-                stale.hear(ctx.now);
+            if !stale.peer_active && self.fragments.open(header, &datagram.octets, &sa.open, ctx.now).is_ok()
+            {
+                stale.mark_peer_active(ctx.now);
             }
             return Err(DropReason::Stale);
         }
@@ -155,99 +156,95 @@ impl Endpoint {
             if sa.busy {
                 return Err(DropReason::Busy);
             }
-            let mut verdict = self.response(record, header, datagram, ctx)?;
-            if let Verdict::Commit(decision) = &mut verdict {
+            let mut action = self.response(record, header, datagram, ctx)?;
+            if let Action::Commit(decision) = &mut action {
                 // A response that does not fit our request may be a recorded one. It counts as a refusal.
-                let misbehaved = Step::SetPhase(Phase::Closing { why: Why::Misbehaved });
+                let misbehaved = Step::SetPhase(Phase::Closing { why: CloseReason::Misbehaved });
                 decision.change.steps.retain(|step| *step != misbehaved);
             }
-            return Ok(verdict);
+            return Ok(action);
         }
         if !stale.search.expects(header.message_id) {
             return Err(DropReason::Stale);
         }
         self.fragments.open(header, &datagram.octets, &sa.open, ctx.now)?;
         stale.search.answered(header.message_id);
-        Ok(Verdict::Wait)
+        Ok(Action::Wait)
     }
 
     /// Sends the next batch of probes. This engine's outstanding request goes first, in place of the probe with its ID.
-    pub(super) fn probe(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Verdict> {
+    pub(super) fn probe(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
         let stale = self.recovery.ike.get_mut(&record.spi)?;
         let batch = stale.search.next_batch(ctx.now);
         self.recovery.next_probe = ctx.now.after(PROBE_INTERVAL_MS * batch.len() as u64);
         let request = stale.own_request(record).filter(|request| batch.contains(&request.message_id.0));
-        let payloads = if stale.ending { delete_ike } else { liveness };
-        let mut datagrams = request.map(|request| mobike::again(record, request)).unwrap_or_default();
+        let payloads = if stale.ending { delete_ike } else { liveness_request };
+        let mut datagrams =
+            request.map(|request| mobike::retransmissions(record, request)).unwrap_or_default();
         let mut numbered = record.clone();
         for id in batch.rev().map(MessageId).filter(|id| request.is_none_or(|it| it.message_id != *id)) {
             numbered.next_request = id;
-            if let (Step::Asked(probe), _) = self.ask(&numbered, payloads())? {
-                datagrams.extend(mobike::again(record, &probe));
+            if let (Step::Requested(probe), _) = self.seal_request(&numbered, payloads())? {
+                datagrams.extend(mobike::retransmissions(record, &probe));
             }
         }
-        Some(Verdict::Send { datagrams, events: Vec::new() })
+        Some(Action::Send { datagrams, events: Vec::new() })
     }
 
-    /// Commits the next step of a stale IKE SA: its rekey, the start of its end, or its removal.
-    pub(super) fn advance_stale(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) -> Option<Verdict> {
+    /// Commits the next step of a stale IKE SA: rekey, close or removal.
+    pub(super) fn advance_stale(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) -> Option<Action> {
         let timers = &self.sas.get(&record.spi)?.timers;
         let stale = self.recovery.ike.get_mut(&record.spi)?;
         if stale.commit_at(timers) > ctx.now {
             return None;
         }
-        // For the case that the commit is refused.
+        // In case the commit is refused.
         stale.not_before = ctx.now.after(RETRY_MS);
         let session_over = timers.session.is_some_and(|end| end <= ctx.now);
-        let ordered = timers.close.or(session_over.then_some(Why::Expired));
+        let ordered = timers.close.or(session_over.then_some(CloseReason::Expired));
         let (floor, refused, late) =
             (stale.search.floor, stale.refusals >= IKE_REFUSALS_MAX, stale.deadline <= ctx.now);
-        let give_up = |why, reason| (closing(record, why), vec![failed(record, reason)]);
+        let give_up = |why, reason| (closing_steps(record, why), vec![failed(record, reason)]);
         let (steps, events) = match (record.phase, ordered) {
             (Phase::Connecting, _) => {
                 let event = failed(record, "IKE_AUTH was not complete");
-                (vec![Step::Remove { why: Why::Terminated }], vec![event])
+                (vec![Step::Remove { why: CloseReason::Terminated }], vec![event])
             }
-            (Phase::Replaced { .. } | Phase::Closing { why: Why::Rekeyed }, _) => {
-                (vec![Step::Remove { why: Why::Rekeyed }], Vec::new())
+            (Phase::Replaced { .. } | Phase::Closing { why: CloseReason::Rekeyed }, _) => {
+                (vec![Step::Remove { why: CloseReason::Rekeyed }], Vec::new())
             }
-            (Phase::Closing { why }, _) => (vec![Step::Remove { why }], vec![down(record, why)]),
-            (Phase::Established, Some(why)) => (closing(record, why), Vec::new()),
+            (Phase::Closing { why }, _) => (vec![Step::Remove { why }], vec![down_event(record, why)]),
+            (Phase::Established, Some(why)) => (closing_steps(record, why), Vec::new()),
             (Phase::Established, None) if ctx.gateway.connection(&record.connection).is_none() => {
-                give_up(Why::Unconfigured, "its connection is not configured")
+                give_up(CloseReason::Unconfigured, "its connection is not configured")
             }
-            // The peer may have created children in the lost history. Only a Delete tells it that they are gone.
+            // The peer may have created Child SAs in the lost history. Only a Delete makes it remove them.
             (Phase::Established, None) if next_stale(record, ctx).is_none() => {
-                give_up(Why::Terminated, "it has no child SA")
+                give_up(CloseReason::Terminated, "it has no child SA")
             }
             (Phase::Established, None) if refused => {
-                give_up(Why::Refused, "the peer refuses to rekey the IKE SA")
+                give_up(CloseReason::Refused, "the peer refuses to rekey the IKE SA")
             }
             (Phase::Established, None) if late => {
-                let (mut steps, events) = give_up(Why::PeerSilent, "the peer does not answer");
+                let (mut steps, events) = give_up(CloseReason::PeerSilent, "the peer does not answer");
                 // A Delete takes the ID of an unanswered rekey.
                 steps.extend(stale.request.map(|message_id| Step::Concluded { message_id }));
                 (steps, events)
             }
             (Phase::Established, None) => match self.rekey_stale(record, floor, ctx) {
-                Some(verdict) => return Some(verdict),
-                None => give_up(Why::Unconfigured, "its connection has no proposal for a rekey"),
+                Some(action) => return Some(action),
+                None => give_up(CloseReason::Unconfigured, "its connection has no proposal for a rekey"),
             },
         };
         self.sas.get_mut(&record.spi)?.busy = true;
         Some(self.commit(record, steps, Vec::new(), events, ctx))
     }
 
-    /// Gives up whatever was under way, and requests the rekey with the message ID that the peer expects.
-    fn rekey_stale(
-        &mut self,
-        record: &IkeRecord,
-        floor: MessageId,
-        ctx: &mut Context<'_>,
-    ) -> Option<Verdict> {
+    /// Abandons any exchange in progress, and requests the rekey with the message ID that the peer expects.
+    fn rekey_stale(&mut self, record: &IkeRecord, floor: MessageId, ctx: &mut Context<'_>) -> Option<Action> {
         let (expected, next_request) = (record.expected, floor.max(record.next_request));
-        let ask = self.ask_ike_rekey(record, ctx)?;
-        let (asked, datagrams) = self.ask(&IkeRecord { next_request, ..record.clone() }, ask)?;
+        let request = self.ike_rekey_request(record, ctx)?;
+        let (asked, datagrams) = self.seal_request(&IkeRecord { next_request, ..record.clone() }, request)?;
         let steps = vec![Step::Synchronised { expected, next_request, skip: 0 }, Step::Await(None), asked];
         self.sas.get_mut(&record.spi)?.busy = true;
         Some(self.commit(record, steps, datagrams, Vec::new(), ctx))

@@ -12,7 +12,7 @@ use crate::limits::recovery::{PAUSE_MS, PROBE_BATCH, QUIET_ROUNDS, WIDTHS};
 use crate::limits::{RETRANSMIT_FIRST_MS, RETRANSMIT_PERCENT};
 use crate::types::{MessageId, Millis};
 
-/// Of the later rounds, every so many have the third and the fourth of `WIDTHS`. The others have the second.
+/// Periods of the later rounds that use the third and the fourth of `WIDTHS`. The other rounds use the second.
 const WIDE_EVERY: u32 = 4;
 const WIDEST_EVERY: u32 = 32;
 
@@ -22,16 +22,16 @@ const FIRST_PAUSE_MS: u64 = 250;
 pub(super) struct Search {
     /// The peer expects at least this ID.
     pub floor: MessageId,
-    /// The peer has answered the ID before `floor`, so `floor` is worth a request.
+    /// The peer has answered the ID before `floor`, so a request should use `floor`.
     pub found: bool,
     /// When the next batch is due.
     pub at: Millis,
     /// IDs from this one on have not been probed.
     probed_end: u32,
     round: u32,
-    /// IDs of this round that were sent.
+    /// The number of IDs sent in this round.
     sent: u32,
-    /// Rounds still to come that have only `floor`, for the retransmission of a request with that ID.
+    /// Remaining rounds that contain only `floor`, to retransmit the request with that ID.
     quiet_rounds: u32,
     quiet_wait_ms: u64,
 }
@@ -42,7 +42,7 @@ impl Search {
         Search { floor, found: false, at: now, probed_end, round: 0, sent: 0, quiet_rounds: 0, quiet_wait_ms }
     }
 
-    /// A request with that ID has just been sent. The search resumes if it stays unanswered.
+    /// Records that a request with this ID was sent. The search resumes if it stays unanswered.
     pub fn requested(&mut self, id: MessageId, now: Millis) {
         // Otherwise the peer has answered a probe with that ID meanwhile.
         if id >= self.floor {
@@ -52,7 +52,7 @@ impl Search {
         }
     }
 
-    /// True between `requested` and the first retransmission.
+    /// Returns true between `requested` and the first retransmission.
     pub fn awaits_first_response(&self) -> bool {
         !self.found && self.quiet_rounds == QUIET_ROUNDS
     }
@@ -64,17 +64,17 @@ impl Search {
         }
     }
 
-    /// Whether a response with that ID would raise the lower bound, and answers something that was sent.
+    /// Returns true if a response with this ID would raise the lower bound and matches an ID that was sent.
     pub fn expects(&self, id: MessageId) -> bool {
         (self.floor.0..self.probed_end).contains(&id.0)
     }
 
-    /// Notes an authentic response with that ID.
+    /// Records an authentic response with this ID.
     pub fn answered(&mut self, id: MessageId) {
         (self.floor, self.found) = (self.floor.max(MessageId(id.0.saturating_add(1))), true);
     }
 
-    /// The IDs of the next batch. Schedules the one after it.
+    /// Returns the IDs of the next batch and schedules the following one.
     pub fn next_batch(&mut self, now: Millis) -> Range<u32> {
         let id = |offset: u32| self.floor.0.saturating_add(offset);
         if self.quiet_rounds > 0 {
@@ -96,7 +96,8 @@ impl Search {
     }
 }
 
-/// Later rounds are mostly narrow: they wait for a network that comes up late, and their address may have another user by now.
+/// Returns the number of IDs in a round. Later rounds are mostly narrow: they only wait for a network that comes up
+/// late, and the address may have been reassigned by then.
 fn width(round: u32) -> u32 {
     match WIDTHS.get(round as usize) {
         Some(&width) => width,

@@ -1,13 +1,13 @@
 //! IKE_AUTH, as responder (RFC 7296, 1.2, 2.15, 2.16, 2.19).
 //!
 //! ```text
-//!   IDi [CERT] [IDr] AUTH [CP] SAi2 TSi TSr  ──>  choose connection ─> prove ─> lease ─> first child ─> Establish
-//!   without AUTH                             ──>  `eap`, which comes back here with the proof
-//!   before it, where that was agreed on      ──>  `intermediate`
+//!   IDi [CERT] [IDr] AUTH [CP] SAi2 TSi TSr  ──>  select connection ─> authenticate ─> lease ─> Child SA ─> Establish
+//!   without AUTH                             ──>  `eap`, which returns here once the peer is authenticated
+//!   before IKE_AUTH, if negotiated           ──>  `intermediate`
 //! ```
 //!
-//! Until AUTH is right, every failure is the same AUTHENTICATION_FAILED; a failed attempt ends its half-open SA.
-//! Afterwards a failure of the child alone leaves the IKE SA up and is told by its own notify.
+//! Until AUTH is verified, every failure is reported as AUTHENTICATION_FAILED and ends the half-open SA. After that, a
+//! failure to create the Child SA leaves the IKE SA up and is reported with its own notify.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,88 +23,87 @@ use crate::wire::{
 };
 
 use super::configuration;
-use super::half_open::{Decided, HalfOpen, Progress};
-use crate::ike::authentication::{PeerAuthenticated, Refused};
-use crate::ike::create_child::{ChildRequest, Made};
-use crate::ike::eap::radius::chosen_address;
-use crate::ike::exchange::again;
+use super::half_open::{HalfOpen, Progress, VerifiedAuth};
+use crate::ike::authentication::{AuthFailure, PeerAuthenticated};
+use crate::ike::create_child::{AcceptedChild, ChildRequest};
+use crate::ike::eap::radius::assigned_address;
+use crate::ike::exchange::resend_reply;
 use crate::ike::follow_up::keyed_child;
-use crate::ike::initiator::may_cross;
+use crate::ike::initiator::may_be_simultaneous;
 use crate::ike::keys::Nonces;
 use crate::ike::{
-    Context, Decision, DropReason, Endpoint, Event, ExchangeResult, Verdict, authentication, fragments,
+    Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, authentication, fragments,
     message_id_sync, mobike,
 };
 
 impl Endpoint {
-    /// A request for a half-open SA. The first thing that is encrypted.
+    /// Handles an encrypted request for a half-open SA.
     pub(in crate::ike) fn auth(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let spi = header.spi_r;
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
         if half_open.peer_spi != header.spi_i || header.response || !header.initiator {
             return Err(DropReason::UnknownSpi);
         }
-        let Progress { expected, answer, over, eap } = &half_open.progress;
-        let repeated = answer.as_ref().filter(|_| header.message_id.next() == Some(*expected));
-        // Who does not believe our certificate says so, and keeps its password.
-        let gives_up =
-            header.exchange == ExchangeType::INFORMATIONAL && (eap.is_some() || repeated.is_some());
+        let Progress { expected, last_response, failed, eap } = &half_open.progress;
+        let repeated = last_response.as_ref().filter(|_| header.message_id.next() == Some(*expected));
+        // A peer that rejects our certificate aborts with an INFORMATIONAL request instead of sending its password.
+        let aborts = header.exchange == ExchangeType::INFORMATIONAL && (eap.is_some() || repeated.is_some());
         let due = match half_open.next_group() {
             Some(_) => ExchangeType::IKE_INTERMEDIATE,
             None => ExchangeType::IKE_AUTH,
         };
         let known = [ExchangeType::IKE_INTERMEDIATE, ExchangeType::IKE_AUTH].contains(&header.exchange);
         //= IK-19
-        let fits = gives_up || header.exchange == due || known && repeated.is_some();
-        if !fits || repeated.is_none() && (*over || header.message_id != *expected) {
+        let fits = aborts || header.exchange == due || known && repeated.is_some();
+        if !fits || repeated.is_none() && (*failed || header.message_id != *expected) {
             return Err(DropReason::Window);
         }
         if half_open.busy {
             return Err(DropReason::Busy);
         }
-        if let Some(answer) = repeated {
-            return again(header, datagram, answer);
+        if let Some(last_response) = repeated {
+            return resend_reply(header, datagram, last_response);
         }
-        // Its answer is a RADIUS server's.
+        // The response is waiting for a RADIUS server.
         if half_open.pending.is_some() {
             return Err(DropReason::Busy);
         }
-        let inside = self.fragments.open(header, &datagram.octets, &half_open.open, ctx.now)?;
-        let Some(inside) = inside else { return Ok(Verdict::Wait) };
-        half_open.longest = inside.longest.or(half_open.longest);
-        if due == ExchangeType::IKE_INTERMEDIATE && !gives_up {
-            return self.intermediate(header, datagram, &inside, ctx);
+        let decrypted = self.fragments.open(header, &datagram.octets, &half_open.open, ctx.now)?;
+        let Some(decrypted) = decrypted else { return Ok(Action::Wait) };
+        half_open.longest = decrypted.longest.or(half_open.longest);
+        if due == ExchangeType::IKE_INTERMEDIATE && !aborts {
+            return self.intermediate(header, datagram, &decrypted, ctx);
         }
-        match inside.payloads {
-            _ if gives_up => self.end(header, datagram, Payloads::default()),
+        match decrypted.payloads {
+            _ if aborts => self.end_attempt(header, datagram, Payloads::default()),
             Ok(payloads) => self.decide_auth(header, datagram, &payloads, ctx),
             Err(error) => {
                 let notify = error.notify().unwrap_or(Notify::bare(NotifyType::INVALID_SYNTAX));
-                let answer = Payloads::default().with(notify);
-                self.fail(header, datagram, answer, (None, "malformed IKE_AUTH"))
+                let last_response = Payloads::default().with(notify);
+                self.fail(header, datagram, last_response, (None, "malformed IKE_AUTH"))
             }
         }
     }
 
-    /// What is to be done about an IKE_AUTH that was opened.
+    /// Dispatches a decrypted IKE_AUTH request.
     fn decide_auth(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get(header.spi_r);
         if half_open.is_some_and(|half_open| half_open.progress.eap.is_some()) {
-            self.go_on_with_eap(header, datagram, payloads, ctx)
-        } else if mobike::translated(payloads, datagram) {
+            self.continue_eap(header, datagram, payloads, ctx)
+        } else if mobike::has_forbidden_nat(payloads, datagram) {
             let answer = Payloads::default().with(Notify::bare(NotifyType::UNEXPECTED_NAT_DETECTED));
-            self.fail(header, datagram, answer, (None, "a NAT on the way, which the peer forbids"))
+            self.fail(header, datagram, answer, (None, "NAT detected although the peer sent NO_NATS_ALLOWED"))
         } else if payloads.auth().is_none() {
             self.begin_eap(header, datagram, payloads, ctx)
         } else {
@@ -112,13 +111,12 @@ impl Endpoint {
         }
     }
 
-    /// The decision for `spi` counts for nothing, since what it gives away was taken meanwhile: an inner address, which other
-    /// segments offer, too. A client that waits for it would ask again in a second or more; so it is decided anew at once, by
-    /// what is left. All else is as `refused`.
-    pub fn taken(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Verdict> {
-        let decided = self.refuse(spi, ctx).filter(|decided| decided.anew < limits::ANEW_MAX)?;
-        let again = Decided { anew: decided.anew + 1, ..*decided };
-        Some(self.establish(again, ctx).unwrap_or_else(Verdict::Drop))
+    /// Like `refused`, for a change that lost its inner address to another segment. Decides the IKE_AUTH again at once
+    /// with the remaining addresses, because the client would retransmit only after a second or more.
+    pub fn retry_after_conflict(&mut self, spi: Spi, ctx: &mut Context<'_>) -> Option<Action> {
+        let auth = self.refuse(spi, ctx).filter(|auth| auth.retries < limits::AUTH_RETRIES_MAX)?;
+        let again = VerifiedAuth { retries: auth.retries + 1, ..*auth };
+        Some(self.establish(again, ctx).unwrap_or_else(Action::Drop))
     }
 
     fn authenticate(
@@ -127,16 +125,17 @@ impl Endpoint {
         datagram: &Datagram,
         payloads: &Payloads,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let spi = header.spi_r;
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
-        let proven =
-            authentication::peer(half_open, datagram, payloads, ctx).and_then(|(connection, peer)| {
-                match authentication::ourselves(half_open, connection, &peer, payloads, ctx) {
-                    Ok(proof) => Ok((connection.name.clone(), peer, proof)),
-                    Err(reason) => Err((Some(peer.peer_id), reason)),
-                }
-            });
+        let proven = authentication::authenticate_peer(half_open, datagram, payloads, ctx).and_then(
+            |(connection, peer)| match authentication::responder_auth(
+                half_open, connection, &peer, payloads, ctx,
+            ) {
+                Ok(proof) => Ok((connection.name.clone(), peer, proof)),
+                Err(reason) => Err((Some(peer.peer_id), reason)),
+            },
+        );
         let (connection, peer, proof) = match proven {
             Ok(proven) => proven,
             //= IK-51
@@ -145,25 +144,26 @@ impl Endpoint {
                 return self.fail(header, datagram, answer, refused);
             }
         };
-        self.establish(Decided::new(header, datagram, payloads.clone(), (connection, proof), peer), ctx)
+        self.establish(VerifiedAuth::new(header, datagram, payloads.clone(), (connection, proof), peer), ctx)
     }
 
-    /// The peer is who it says: the IKE SA comes up, with its first child where that can be agreed.
+    /// Establishes the IKE SA of an authenticated peer, with its first Child SA if one can be negotiated.
     pub(in crate::ike) fn establish(
         &mut self,
-        decided: Decided,
+        auth: VerifiedAuth,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
-        let Decided { header, datagram, payloads, proof, peer, .. } = &decided;
+    ) -> Result<Action, DropReason> {
+        let VerifiedAuth { header, datagram, payloads, auth_payloads, peer, .. } = &auth;
         let PeerAuthenticated { peer_id, admitted, certified, mixed, ppk_id, .. } = peer;
         let (spi, gateway) = (header.spi_r, ctx.gateway);
-        let connection = gateway.connection(&decided.connection).ok_or(DropReason::NoConnection)?;
+        let connection = gateway.connection(&auth.connection).ok_or(DropReason::NoConnection)?;
         let older = superseded(connection, peer_id, payloads, ctx);
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
-        let mut record = record_of(half_open, connection, peer_id.clone(), datagram, payloads, ctx);
+        let mut record = new_record(half_open, connection, peer_id.clone(), datagram, payloads, ctx);
         if older.iter().any(|other| has_overtaken(other, &record, ctx)) {
             let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
-            let refused = (Some(record.peer_id), "the peer has connected anew since this attempt began");
+            let refused =
+                (Some(record.peer_id), "the peer has established a newer IKE SA since this attempt started");
             return self.fail(header, datagram, answer, refused);
         }
         if let Some(keys) = mixed {
@@ -173,7 +173,7 @@ impl Endpoint {
         record.certified.clone_from(certified);
         record.secrets = secrets_for(gateway, connection, &record, ppk_id.as_deref());
         let chosen = admitted.as_ref().map_or(&[][..], |it| &it.granted.addresses);
-        let mut reply = proof.clone();
+        let mut reply = auth_payloads.clone();
 
         let nonces = (half_open.nonce_i.clone(), half_open.nonce_r.clone());
         let leases = lease(connection, &record.peer_id, (payloads.config(), chosen), &older, ctx);
@@ -188,9 +188,9 @@ impl Endpoint {
             Ok(_) => self.make_child(connection, &record, &request, ctx),
             Err(notify) => Err(notify.clone()),
         };
-        let mut events = vec![exchange(header, ExchangeResult::Done)];
+        let mut events = vec![exchange_event(header, ExchangeResult::Done)];
         match child {
-            Ok(Made { half_made, payloads: child_payloads }) => {
+            Ok(AcceptedChild { half_made, payloads: child_payloads }) => {
                 let child = keyed_child(&record, &half_made).ok_or(DropReason::Internal)?;
                 if let Ok(leases) = &leases {
                     record.inner_addresses.clone_from(&leases.addresses);
@@ -237,13 +237,14 @@ impl Endpoint {
         let octets = seal(half_open, header, reply).ok_or(DropReason::Internal)?;
         half_open.busy = true;
         record.last_reply = Some(Reply { message_id: header.message_id, octets: octets.clone() });
-        // One that we have begun may be there all the same: it came up after the peer had written this.
+        // INITIAL_CONTACT does not cover an IKE SA that we initiated: it may have come up after the peer sent this
+        // request.
         let forgotten =
             |old: &IkeRecord| old.initiator == Side::Peer && payloads.has_notify(NotifyType::INITIAL_CONTACT);
         let supersede = |old: &Arc<IkeRecord>| Step::Supersede { spi: old.spi, silently: forgotten(old) };
         let mut steps: Vec<Step> = older.iter().map(supersede).collect();
         for old in &older {
-            events.push(Event::Down { ike: (&**old).into(), why: crate::record::Why::Superseded });
+            events.push(Event::Down { ike: (&**old).into(), why: crate::record::CloseReason::Superseded });
         }
         steps.push(Step::Establish(Box::new(record)));
         let change = crate::record::Change {
@@ -254,57 +255,61 @@ impl Endpoint {
             steps,
         };
         let replies = crate::record::Sealed::new(datagram.replies(&octets));
-        half_open.decided = Some(Box::new(decided));
-        Ok(Verdict::Commit(Decision { change, replies, events }))
+        half_open.verified = Some(Box::new(auth));
+        Ok(Action::Commit(Decision { change, replies, events }))
     }
 
-    /// This attempt is over: the same octets answer its retransmissions until the half-open SA expires.
+    /// Fails the attempt and reports the reason. Retransmissions get the same response until the half-open SA expires.
     pub(in crate::ike) fn fail(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         answer: Payloads,
-        (peer, reason): Refused,
-    ) -> Result<Verdict, DropReason> {
+        (peer, reason): AuthFailure,
+    ) -> Result<Action, DropReason> {
         let notify = answer.error().map_or(NotifyType::AUTHENTICATION_FAILED, |notify| notify.kind);
-        let mut verdict = self.end(header, datagram, answer)?;
-        if let Verdict::Send { events, .. } = &mut verdict {
+        let mut action = self.end_attempt(header, datagram, answer)?;
+        if let Action::Send { events, .. } = &mut action {
             events.push(Event::Refused { address: datagram.peer, peer, notify, reason });
         }
-        Ok(verdict)
+        Ok(action)
     }
 
-    /// The same where the reason is known already.
-    pub(in crate::ike) fn end(
+    /// Like `fail`, but without a `Refused` event.
+    pub(in crate::ike) fn end_attempt(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         answer: Payloads,
-    ) -> Result<Verdict, DropReason> {
-        let verdict = self.answer(header, datagram, answer, ExchangeResult::AuthenticationFailed)?;
+    ) -> Result<Action, DropReason> {
+        let action =
+            self.respond_half_open(header, datagram, answer, ExchangeResult::AuthenticationFailed)?;
         if let Some(half_open) = self.half_open.get_mut(header.spi_r) {
-            (half_open.progress.over, half_open.progress.eap) = (true, None);
+            (half_open.progress.failed, half_open.progress.eap) = (true, None);
         }
-        Ok(verdict)
+        Ok(action)
     }
 
-    /// Answers a request that is not the last, or has failed. Nothing is committed.
-    pub(in crate::ike) fn answer(
+    /// Responds to a non-final or failed request. Nothing is committed.
+    pub(in crate::ike) fn respond_half_open(
         &mut self,
         header: &Header,
         datagram: &Datagram,
         answer: Payloads,
         result: ExchangeResult,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get_mut(header.spi_r).ok_or(DropReason::UnknownSpi)?;
         let octets = seal(half_open, header, answer).ok_or(DropReason::Internal)?;
         half_open.progress.expected = header.message_id.next().ok_or(DropReason::Internal)?;
-        half_open.progress.answer = Some(octets.clone());
-        Ok(Verdict::Send { datagrams: datagram.replies(&octets), events: vec![exchange(header, result)] })
+        half_open.progress.last_response = Some(octets.clone());
+        Ok(Action::Send {
+            datagrams: datagram.replies(&octets),
+            events: vec![exchange_event(header, result)],
+        })
     }
 }
 
-fn record_of(
+fn new_record(
     half_open: &HalfOpen,
     connection: &Connection,
     peer_id: Identity,
@@ -335,11 +340,11 @@ fn record_of(
         synchronised: None,
         children: Vec::new(),
         inner_addresses: Vec::new(),
-        peer_supports: supports(payloads, half_open.announced.fragmentation),
+        peer_supports: peer_capabilities(payloads, half_open.announced.fragmentation),
         //= IK-101
         mobility: payloads
             .has_notify(NotifyType::MOBIKE_SUPPORTED)
-            .then_some(Mobility { path, unproven: None }),
+            .then_some(Mobility { path, unverified: None }),
         session: None,
         follow_up: None,
         certified: None,
@@ -347,9 +352,9 @@ fn record_of(
     }
 }
 
-/// What the peer says of itself in IKE_AUTH, and what it has said before.
+/// Returns the peer's capabilities from its IKE_AUTH message. `fragmentation` comes from IKE_SA_INIT.
 //= IK-91
-pub(in crate::ike) fn supports(payloads: &Payloads, fragmentation: bool) -> PeerSupports {
+pub(in crate::ike) fn peer_capabilities(payloads: &Payloads, fragmentation: bool) -> PeerSupports {
     PeerSupports {
         tfc_padding: !payloads.has_notify(NotifyType::ESP_TFC_PADDING_NOT_SUPPORTED),
         non_first_fragments: payloads.has_notify(NotifyType::NON_FIRST_FRAGMENTS_ALSO),
@@ -358,8 +363,8 @@ pub(in crate::ike) fn supports(payloads: &Payloads, fragmentation: bool) -> Peer
     }
 }
 
-/// The older IKE SAs of this peer that give way: all of them when it says INITIAL_CONTACT or the connection wants
-/// one at a time. Not one of ours that has crossed this one: `start` chooses between the two.
+/// Returns the older IKE SAs of this peer that the new one replaces, on INITIAL_CONTACT or by the `unique` policy.
+/// Excludes one that we initiated simultaneously: `initiator` resolves that collision.
 //= IK-54
 fn superseded(
     connection: &Connection,
@@ -376,12 +381,12 @@ fn superseded(
         return Vec::new();
     }
     let mut older = ctx.view.of_peer(&connection.name, peer);
-    older.retain(|record| record.phase == Phase::Established && !may_cross(record, ctx));
+    older.retain(|record| record.phase == Phase::Established && !may_be_simultaneous(record, ctx));
     older
 }
 
-/// The IKE_AUTH of an attempt that was given up may still come: late, or from who has recorded it. It must not put out the
-/// tunnel that its peer has by now. A time that has not come yet is of a wrong clock, and keeps nobody out.
+/// Returns true if `other` was established after `attempt` started. The delayed or replayed IKE_AUTH of an abandoned
+/// attempt must not replace the peer's current tunnel. A timestamp in the future is a clock error and is ignored.
 fn has_overtaken(other: &IkeRecord, attempt: &IkeRecord, ctx: &Context<'_>) -> bool {
     attempt.established_at < other.established_at && other.established_at <= ctx.utc
 }
@@ -391,7 +396,8 @@ struct Leases {
     reply: Option<Config>,
 }
 
-/// Inner addresses for what the peer asked, or the notify that its child is refused with. `chosen`: by a RADIUS server.
+/// Leases the requested inner addresses, or returns the notify that refuses the Child SA. `chosen` holds the addresses
+/// assigned by a RADIUS server.
 //= IK-56
 //= IK-57
 //= IK-58
@@ -405,50 +411,50 @@ fn lease(
 ) -> Result<Leases, Notify> {
     let pool = connection.pool.as_deref().and_then(|name| ctx.gateway.pool(name));
     let Some(pool) = pool else {
-        return Ok(Leases { addresses: Vec::new(), reply: configuration::of_peer(request) });
+        return Ok(Leases { addresses: Vec::new(), reply: configuration::query_reply(request) });
     };
     let request = request
         .filter(|config| config.kind == ConfigType::CFG_REQUEST)
         .ok_or(Notify::bare(NotifyType::FAILED_CP_REQUIRED))?;
     let mut addresses = Vec::new();
     for v4 in [true, false] {
-        for wish in wishes(request, v4).into_iter().take(limits::ADDRESSES_PER_FAMILY) {
+        for requested in requested_addresses(request, v4).into_iter().take(limits::ADDRESSES_PER_FAMILY) {
             let kept = older
                 .iter()
                 .flat_map(|old| &old.inner_addresses)
                 .find(|ip| ip.is_ipv4() == v4 && pool.addresses.iter().any(|network| network.contains(**ip)));
-            let leased = chosen_address(pool, peer, chosen, older, v4, ctx)
+            let leased = assigned_address(pool, peer, chosen, older, v4, ctx)
                 .or_else(|| kept.copied())
-                .or_else(|| ctx.view.free_address(pool, peer, wish, v4));
+                .or_else(|| ctx.view.free_address(pool, peer, requested, v4));
             addresses.extend(leased);
         }
     }
     if addresses.is_empty() {
         return Err(Notify::bare(NotifyType::INTERNAL_ADDRESS_FAILURE));
     }
-    let reply = Some(configuration::of_client(request, &addresses, pool, connection));
+    let reply = Some(configuration::lease_reply(request, &addresses, pool, connection));
     Ok(Leases { addresses, reply })
 }
 
-/// The addresses of one family that the request asks for; `None` is "any" (RFC 7296, 3.15.1).
-fn wishes(request: &Config, v4: bool) -> Vec<Option<IpAddr>> {
-    let wish = |attribute: &ConfigAttribute| match attribute {
-        ConfigAttribute::Ip4Address(wish) if v4 => Some(wish.map(IpAddr::from)),
-        ConfigAttribute::Ip6Address(wish) if !v4 => Some(wish.map(|(ip, _)| ip.into())),
+/// Returns the requested addresses of one family; `None` means any address (RFC 7296, 3.15.1).
+fn requested_addresses(request: &Config, v4: bool) -> Vec<Option<IpAddr>> {
+    let requested = |attribute: &ConfigAttribute| match attribute {
+        ConfigAttribute::Ip4Address(requested) if v4 => Some(requested.map(IpAddr::from)),
+        ConfigAttribute::Ip6Address(requested) if !v4 => Some(requested.map(|(ip, _)| ip.into())),
         _ => None,
     };
-    request.attributes.iter().filter_map(wish).collect()
+    request.attributes.iter().filter_map(requested).collect()
 }
 
-/// The reply to the half-open SA's IKE_AUTH.
+/// Seals a response with the keys of the half-open SA.
 fn seal(half_open: &mut HalfOpen, request: &Header, payloads: Payloads) -> Option<Vec<u8>> {
     let message = Message { header: request.reply(), payloads, encrypted: None };
     let HalfOpen { path, announced, longest, seal, .. } = half_open;
     fragments::seal(&message, path.local, announced.fragmentation, *longest, seal)
 }
 
-/// Who gives up says so in another exchange than it was in.
-fn exchange(request: &Header, result: ExchangeResult) -> Event {
+/// Builds the exchange event. An INFORMATIONAL request that aborts the attempt is counted as IKE_AUTH.
+fn exchange_event(request: &Header, result: ExchangeResult) -> Event {
     let exchange = match request.exchange {
         ExchangeType::IKE_INTERMEDIATE => ExchangeType::IKE_INTERMEDIATE,
         _ => ExchangeType::IKE_AUTH,

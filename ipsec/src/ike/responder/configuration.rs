@@ -1,9 +1,9 @@
-//! What a peer is told when it asks how to configure itself (RFC 7296, 2.20 and 3.15; RFC 8598).
+//! Replies to configuration requests (RFC 7296, 2.20 and 3.15; RFC 8598).
 //!
 //! ```text
-//!   always, with an address        address, name servers of its family
-//!   to who asks                    domains that these servers know, networks behind us, what we can tell, our version (not)
-//!   never                          what we have none of: NetBIOS and DHCP servers, trust anchors of DNSSEC, a netmask
+//!   with every lease   the address, and the DNS servers of its family
+//!   on request         split-DNS domains, protected subnets, supported attributes, an empty application version
+//!   never              NetBIOS and DHCP servers, DNSSEC trust anchors, netmask
 //! ```
 
 use std::net::IpAddr;
@@ -12,8 +12,8 @@ use crate::limits;
 use crate::policy::{Connection, Network, Pool};
 use crate::wire::{Config, ConfigAttribute, ConfigAttributeType as Kind, ConfigType};
 
-/// All that we tell anybody.
-const TOLD: [Kind; 9] = [
+/// The attributes that we may send.
+const SUPPORTED: [Kind; 9] = [
     Kind::INTERNAL_IP4_ADDRESS,
     Kind::INTERNAL_IP4_DNS,
     Kind::APPLICATION_VERSION,
@@ -25,9 +25,9 @@ const TOLD: [Kind; 9] = [
     Kind::INTERNAL_DNS_DOMAIN,
 ];
 
-/// For a client that has got these addresses of the pool.
+/// Builds the CFG_REPLY for a client that has leased `addresses` from `pool`.
 //= IK-60
-pub(in crate::ike) fn of_client(
+pub(in crate::ike) fn lease_reply(
     request: &Config,
     addresses: &[IpAddr],
     pool: &Pool,
@@ -47,39 +47,39 @@ pub(in crate::ike) fn of_client(
         addresses.iter().map(address).chain(servers.clone().map(server)).collect();
     //= EX-17
     //= DN-1
-    if asks(request, Kind::INTERNAL_DNS_DOMAIN) && servers.count() > 0 {
+    if is_requested(request, Kind::INTERNAL_DNS_DOMAIN) && servers.count() > 0 {
         let domains = pool.domains.iter().take(limits::DOMAINS_MAX);
         attributes.extend(domains.map(|domain| ConfigAttribute::DnsDomain(domain.clone().into_bytes())));
     }
-    let behind_us = connection.children.iter().flat_map(|child| &child.local_ts);
-    let mut networks: Vec<Network> = behind_us.filter_map(|selector| selector.as_network()).collect();
+    let protected = connection.children.iter().flat_map(|child| &child.local_ts);
+    let mut networks: Vec<Network> = protected.filter_map(|selector| selector.as_network()).collect();
     networks.sort();
     networks.dedup();
     let networks = networks.into_iter().filter(|network| {
         let v4 = network.address.is_ipv4();
         let kind = if v4 { Kind::INTERNAL_IP4_SUBNET } else { Kind::INTERNAL_IP6_SUBNET };
-        asks(request, kind) && of_leased_family(v4)
+        is_requested(request, kind) && of_leased_family(v4)
     });
     attributes.extend(networks.take(limits::SUBNETS_MAX).map(subnet));
-    attributes.extend(about_us(request));
+    attributes.extend(gateway_attributes(request));
     Config::new(ConfigType::CFG_REPLY, attributes)
 }
 
-/// What anybody may ask at any time; `None` where nothing of that kind was asked.
+/// Builds the CFG_REPLY for the attributes that any peer may query at any time. Returns `None` if none was requested.
 //= IK-60
-pub(in crate::ike) fn of_peer(request: Option<&Config>) -> Option<Config> {
-    let attributes = about_us(request.filter(|request| request.kind == ConfigType::CFG_REQUEST)?);
+pub(in crate::ike) fn query_reply(request: Option<&Config>) -> Option<Config> {
+    let attributes = gateway_attributes(request.filter(|request| request.kind == ConfigType::CFG_REQUEST)?);
     (!attributes.is_empty()).then(|| Config::new(ConfigType::CFG_REPLY, attributes))
 }
 
-/// Our version is nobody's business, which an empty answer says.
-fn about_us(request: &Config) -> Vec<ConfigAttribute> {
+/// Returns the requested attributes that describe the gateway. The version is empty so as not to disclose it.
+fn gateway_attributes(request: &Config) -> Vec<ConfigAttribute> {
     let version = ConfigAttribute::ApplicationVersion(Vec::new());
-    let told = ConfigAttribute::SupportedAttributes(TOLD.to_vec());
-    [version, told].into_iter().filter(|answer| asks(request, answer.kind())).collect()
+    let supported = ConfigAttribute::SupportedAttributes(SUPPORTED.to_vec());
+    [version, supported].into_iter().filter(|answer| is_requested(request, answer.kind())).collect()
 }
 
-fn asks(request: &Config, kind: Kind) -> bool {
+fn is_requested(request: &Config, kind: Kind) -> bool {
     request.attributes.iter().any(|attribute| attribute.kind() == kind)
 }
 

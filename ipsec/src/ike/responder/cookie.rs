@@ -1,8 +1,7 @@
-//! Cookies: the proof that a peer receives at the address that it writes from, without state here
-//! (RFC 7296, 2.6).
+//! Stateless cookies, which verify that a peer can receive at its source address (RFC 7296, 2.6).
 //!
-//! cookie = version | HMAC(secret, Ni | IPi | port | SPIi), cut to 24 octets. The secrets are the cluster's, so that any
-//! node accepts the cookie of any other; the version says which of the two living secrets made it.
+//! cookie = version | HMAC(secret, Ni | IPi | port | SPIi), truncated to 24 octets. The secrets are cluster-wide, so
+//! any node accepts a cookie issued by another. The version selects the current or the previous secret.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +11,7 @@ use crypto::prf::Prf;
 
 use crate::types::Spi;
 
-/// The current secret and the one before it.
+/// The current and the previous cookie secret.
 #[derive(Clone, Debug, Default)]
 pub struct CookieSecrets {
     pub current: Option<(u8, Secret)>,
@@ -22,13 +21,13 @@ pub struct CookieSecrets {
 const MAC_LEN: usize = 24;
 
 impl CookieSecrets {
-    /// The cookie for this peer and nonce; `None` before the cluster has a secret.
+    /// Returns the cookie for this peer and nonce, or `None` if the cluster has no secret yet.
     //= IK-20
     pub fn make(&self, peer: SocketAddr, spi_i: Spi, nonce: &[u8]) -> Option<Vec<u8>> {
         self.current.as_ref().map(|(version, secret)| value(*version, secret, peer, spi_i, nonce))
     }
 
-    /// True when one of our living secrets made it for this peer and nonce.
+    /// Returns true if the cookie was issued for this peer and nonce under either secret.
     //= IK-22
     pub fn accept(&self, cookie: &[u8], peer: SocketAddr, spi_i: Spi, nonce: &[u8]) -> bool {
         [&self.current, &self.previous].into_iter().flatten().any(|(version, secret)| {
@@ -63,7 +62,7 @@ mod tests {
     //= test IK-20
     //= test IK-22
     #[test]
-    fn only_the_same_peer_nonce_and_secret_fit() {
+    fn cookie_is_bound_to_peer_nonce_and_secret() {
         let (peer, spi, nonce) = ("192.0.2.1:500".parse().unwrap(), Spi(7), [9; 32]);
         let cookie = secrets().make(peer, spi, &nonce).unwrap();
         assert!((1..=64).contains(&cookie.len()));
@@ -76,7 +75,7 @@ mod tests {
 
         let rotated =
             CookieSecrets { current: Some((3, Secret::from_slice(&[3; 32]))), previous: secrets().current };
-        assert!(rotated.accept(&cookie, peer, spi, &nonce), "the previous secret still counts");
+        assert!(rotated.accept(&cookie, peer, spi, &nonce), "the previous secret is still accepted");
         let gone = CookieSecrets { previous: None, ..rotated };
         assert!(!gone.accept(&cookie, peer, spi, &nonce));
     }

@@ -1,8 +1,9 @@
-//! IKE SAs between IKE_SA_INIT and the end of IKE_AUTH: in the owner's memory only, bounded, and gone after 30 s.
+//! IKE SAs between IKE_SA_INIT and the end of IKE_AUTH. They are held in memory only, are bounded, and expire after 30
+//! s.
 //!
-//! Strangers can make entries here, so nothing of it is ever written to the log (I11), and nobody's take the room of all
-//! others: one place has a part of the table, and when that is full the oldest of the most crowded place gives way (RFC 8019).
-//! A retransmitted IKE_SA_INIT is known by the hash of the whole message and its sender (CL-26).
+//! Unauthenticated peers create these entries, so they are never written to the log (I11). Each source (an IPv4 address
+//! or an IPv6 /64) has a quota, and a full table evicts the oldest entry of the source with the most entries (RFC
+//! 8019). A retransmitted IKE_SA_INIT is recognized by its sender and the hash of the whole message (CL-26).
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -21,7 +22,7 @@ use crate::ike::eap::radius::Pending;
 use crate::ike::eap::{Eap, Stage};
 use crate::ike::keys::{IntAuth, Nonces};
 
-/// All that IKE_AUTH needs of the exchange before it.
+/// The state that IKE_AUTH needs from the preceding exchanges.
 pub(in crate::ike) struct HalfOpen {
     pub spi: Spi,
     pub peer_spi: Spi,
@@ -38,47 +39,47 @@ pub(in crate::ike) struct HalfOpen {
     pub int_auth: IntAuth,
     pub created: Millis,
     pub announced: Announced,
-    /// The length of the longest fragment of the peer's IKE_AUTH, where it came in some.
+    /// The length of the longest fragment of the peer's IKE_AUTH, if it was fragmented.
     pub longest: Option<usize>,
     pub busy: bool,
-    /// A RADIUS server is asked.
+    /// The request that is waiting for a RADIUS server.
     pub pending: Option<Box<Pending>>,
-    /// What is on its way through the log.
-    pub decided: Option<Box<Decided>>,
+    /// The IKE_AUTH request whose change is being committed.
+    pub verified: Option<Box<VerifiedAuth>>,
     pub progress: Progress,
 }
 
-/// The IKE_AUTH of a peer that is who it says. Proofs cost more than all that is left to be decided, so they are kept until
-/// that counts.
-pub(in crate::ike) struct Decided {
+/// An authenticated IKE_AUTH request. It is kept until its change is committed, so that a retry does not repeat the
+/// expensive authentication.
+pub(in crate::ike) struct VerifiedAuth {
     pub header: Header,
-    /// Where it came from; its octets are not needed any more.
+    /// The addresses of the request, without its content.
     pub datagram: Datagram,
-    /// What it asked for.
+    /// The request's payloads.
     pub payloads: Payloads,
     pub connection: String,
-    /// What it is told of us.
-    pub proof: Payloads,
+    /// The payloads that authenticate us to the peer.
+    pub auth_payloads: Payloads,
     pub peer: PeerAuthenticated,
-    /// How often it was decided anew.
-    pub anew: u32,
+    /// How often the decision was retried after an address conflict.
+    pub retries: u32,
 }
 
-impl Decided {
+impl VerifiedAuth {
     pub fn new(
         header: &Header,
         datagram: &Datagram,
         payloads: Payloads,
-        (connection, proof): (String, Payloads),
+        (connection, auth_payloads): (String, Payloads),
         peer: PeerAuthenticated,
-    ) -> Decided {
+    ) -> VerifiedAuth {
         let datagram = datagram.reply(Vec::new());
-        Decided { header: *header, datagram, payloads, connection, proof, peer, anew: 0 }
+        VerifiedAuth { header: *header, datagram, payloads, connection, auth_payloads, peer, retries: 0 }
     }
 }
 
 impl HalfOpen {
-    /// The additional key exchange that is to come next; `None`: the next request is IKE_AUTH.
+    /// Returns the group of the next additional key exchange, or `None` if IKE_AUTH is next.
     pub fn next_group(&self) -> Option<Group> {
         let done = self.progress.expected.0.checked_sub(Progress::FIRST.0)?;
         self.suite.additional.groups().nth(usize::try_from(done).ok()?)
@@ -89,14 +90,14 @@ impl HalfOpen {
     }
 }
 
-/// How far the exchanges behind IKE_SA_INIT have come: further key exchanges and EAP take several requests.
+/// Progress after IKE_SA_INIT. Additional key exchanges and EAP take several requests.
 #[derive(Debug)]
 pub(in crate::ike) struct Progress {
     pub expected: MessageId,
-    /// The answer to the request before: its retransmissions get the same octets.
-    pub answer: Option<Vec<u8>>,
-    /// It has failed: nothing is expected any more.
-    pub over: bool,
+    /// The response to the previous request, kept for retransmission.
+    pub last_response: Option<Vec<u8>>,
+    /// The attempt has failed, and no further request is expected.
+    pub failed: bool,
     pub eap: Option<Eap>,
 }
 
@@ -104,10 +105,10 @@ impl Progress {
     /// IKE_SA_INIT has the message ID 0.
     pub const FIRST: MessageId = MessageId(1);
 
-    /// Octets of TLS in it.
+    /// Returns the bytes of EAP-TLS data held.
     fn tls_len(&self) -> usize {
         match &self.eap {
-            Some(Eap { stage: Stage::Tls(talk), .. }) => talk.len(),
+            Some(Eap { stage: Stage::Tls(session), .. }) => session.len(),
             _ => 0,
         }
     }
@@ -115,21 +116,21 @@ impl Progress {
 
 impl Default for Progress {
     fn default() -> Progress {
-        Progress { expected: Progress::FIRST, answer: None, over: false, eap: None }
+        Progress { expected: Progress::FIRST, last_response: None, failed: false, eap: None }
     }
 }
 
-/// What the peer told in IKE_SA_INIT that it can do.
+/// The capabilities that the peer announced in IKE_SA_INIT.
 //= IK-29
 #[derive(Clone, Debug, Default)]
 pub(in crate::ike) struct Announced {
-    /// It takes messages in fragments (RFC 7383).
+    /// IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// It knows IKE_INTERMEDIATE (RFC 9242).
+    /// IKE_INTERMEDIATE (RFC 9242).
     pub intermediate: bool,
-    /// It can mix a post-quantum pre-shared key into the keys (RFC 8784).
+    /// Post-quantum pre-shared keys (RFC 8784).
     pub ppk: bool,
-    /// What it verifies digital signatures with (RFC 7427); empty: it knows the old methods only.
+    /// Hash algorithms for digital signatures (RFC 7427). If empty, only the older methods are supported.
     pub hashes: Vec<HashId>,
 }
 
@@ -145,15 +146,15 @@ impl Announced {
     }
 }
 
-/// All addresses that one host may have.
-fn place(peer: SocketAddr) -> IpAddr {
+/// Returns the key for per-source quotas: the IPv4 address or the IPv6 /64.
+fn source_prefix(peer: SocketAddr) -> IpAddr {
     match peer.ip().to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !u128::from(u64::MAX)).into(),
         ip => ip,
     }
 }
 
-/// Who sent which IKE_SA_INIT: source address and hash of the message.
+/// Identifies an IKE_SA_INIT request by its source address and hash.
 pub(in crate::ike) type InitKey = (SocketAddr, [u8; 32]);
 
 #[derive(Default)]
@@ -161,8 +162,8 @@ pub(in crate::ike) struct HalfOpenTable {
     by_spi: HashMap<Spi, (HalfOpen, InitKey)>,
     by_init: HashMap<InitKey, Spi>,
     by_age: BTreeMap<(Millis, Spi), ()>,
-    /// Not told to the standby yet.
-    fresh: Vec<Spi>,
+    /// Entries not yet sent to the standby.
+    unsynced: Vec<Spi>,
 }
 
 impl HalfOpenTable {
@@ -170,27 +171,27 @@ impl HalfOpenTable {
         self.by_spi.len()
     }
 
-    /// True from where on a cookie is asked for.
+    /// Returns true if cookies are required.
     pub fn under_load(&self) -> bool {
         self.len() >= limits::HALF_OPEN_BEFORE_COOKIE
     }
 
-    /// One that a peer has just made. Under load the standby is spared: it could not keep up with strangers either.
-    pub fn make(&mut self, key: InitKey, half_open: HalfOpen) {
+    /// Inserts a new entry and marks it for the standby.
+    pub fn create(&mut self, key: InitKey, half_open: HalfOpen) {
         self.changed(half_open.spi);
         self.insert(key, half_open);
     }
 
-    /// One that has changed in a way that the standby should know.
+    /// Marks an entry for the standby, except under load: the standby could not keep up with a flood either.
     pub fn changed(&mut self, spi: Spi) {
         if !self.under_load() {
-            self.fresh.push(spi);
+            self.unsynced.push(spi);
         }
     }
 
-    /// Those made or changed since the last call that are still there.
-    pub fn take_fresh(&mut self) -> Vec<Spi> {
-        let fresh = std::mem::take(&mut self.fresh);
+    /// Returns the entries created or changed since the last call that still exist.
+    pub fn take_unsynced(&mut self) -> Vec<Spi> {
+        let fresh = std::mem::take(&mut self.unsynced);
         fresh.into_iter().filter(|&spi| self.contains(spi)).collect()
     }
 
@@ -202,43 +203,43 @@ impl HalfOpenTable {
         self.by_spi.get(&spi).map(|(half_open, _)| half_open)
     }
 
-    /// Whether one more from there may begin, which costs a key exchange.
+    /// Returns true if `peer` may create another half-open SA, which costs a key exchange.
     //= EX-14
     pub fn has_room(&self, peer: SocketAddr, now: Millis) -> bool {
-        let settled = |oldest: &HalfOpen| now.since(oldest.created) >= limits::HALF_OPEN_CHANCE_MS;
-        self.len() < limits::HALF_OPEN_PER_PLACE
-            || self.crowds().get(&place(peer)).is_none_or(|crowd| {
-                crowd.len() < limits::HALF_OPEN_PER_PLACE || crowd.first().is_some_and(|it| settled(it))
+        let settled = |oldest: &HalfOpen| now.since(oldest.created) >= limits::HALF_OPEN_MIN_AGE_MS;
+        self.len() < limits::HALF_OPEN_PER_SOURCE
+            || self.by_source().get(&source_prefix(peer)).is_none_or(|entries| {
+                entries.len() < limits::HALF_OPEN_PER_SOURCE || entries.first().is_some_and(|it| settled(it))
             })
     }
 
-    /// Who has to go for one more from there.
+    /// Selects the entry to evict for a new one from `peer`.
     //= EX-14
-    fn gives_way(&self, peer: SocketAddr) -> Option<Spi> {
-        let mut crowds = self.crowds();
-        let own = crowds.remove(&place(peer)).unwrap_or_default();
-        let crowd = if own.len() >= limits::HALF_OPEN_PER_PLACE {
+    fn eviction_candidate(&self, peer: SocketAddr) -> Option<Spi> {
+        let mut sources = self.by_source();
+        let own = sources.remove(&source_prefix(peer)).unwrap_or_default();
+        let entries = if own.len() >= limits::HALF_OPEN_PER_SOURCE {
             own
         } else if self.len() >= limits::HALF_OPEN_PER_SEGMENT {
-            crowds.into_values().chain([own]).max_by_key(Vec::len)?
+            sources.into_values().chain([own]).max_by_key(Vec::len)?
         } else {
             return None;
         };
-        crowd.iter().find(|half_open| !half_open.busy).map(|half_open| half_open.spi)
+        entries.iter().find(|half_open| !half_open.busy).map(|half_open| half_open.spi)
     }
 
-    /// By place, the oldest first.
-    fn crowds(&self) -> BTreeMap<IpAddr, Vec<&HalfOpen>> {
-        let mut crowds: BTreeMap<IpAddr, Vec<&HalfOpen>> = BTreeMap::new();
+    /// Groups the entries by source, oldest first.
+    fn by_source(&self) -> BTreeMap<IpAddr, Vec<&HalfOpen>> {
+        let mut sources: BTreeMap<IpAddr, Vec<&HalfOpen>> = BTreeMap::new();
         for half_open in self.by_age.keys().filter_map(|&(_, spi)| self.get(spi)) {
-            crowds.entry(place(half_open.path.peer)).or_default().push(half_open);
+            sources.entry(source_prefix(half_open.path.peer)).or_default().push(half_open);
         }
-        crowds
+        sources
     }
 
     pub fn insert(&mut self, key: InitKey, half_open: HalfOpen) {
-        if self.len() >= limits::HALF_OPEN_PER_PLACE
-            && let Some(oldest) = self.gives_way(half_open.path.peer)
+        if self.len() >= limits::HALF_OPEN_PER_SOURCE
+            && let Some(oldest) = self.eviction_candidate(half_open.path.peer)
         {
             self.remove(oldest);
         }
@@ -248,9 +249,9 @@ impl HalfOpenTable {
         self.by_spi.insert(spi, (half_open, key));
     }
 
-    /// The oldest handshakes in TLS give way to that of `spi` where all together have become too long.
+    /// Evicts the oldest EAP-TLS handshakes, other than that of `spi`, while their total size exceeds the limit.
     //= TL-4
-    pub fn make_room(&mut self, spi: Spi) {
+    pub fn enforce_tls_limit(&mut self, spi: Spi) {
         let mut taken: usize = self.iter().map(|half_open| half_open.progress.tls_len()).sum();
         while taken > limits::EAP_TLS_PER_SEGMENT {
             let mut by_age =
@@ -269,8 +270,8 @@ impl HalfOpenTable {
         self.by_spi.contains_key(&spi)
     }
 
-    /// The one that this very request has made.
-    pub fn made_by(&self, key: &InitKey) -> Option<&HalfOpen> {
+    /// Returns the entry that this IKE_SA_INIT request created.
+    pub fn find_by_init(&self, key: &InitKey) -> Option<&HalfOpen> {
         self.by_init.get(key).and_then(|spi| self.by_spi.get(spi)).map(|(half_open, _)| half_open)
     }
 
@@ -281,11 +282,11 @@ impl HalfOpenTable {
         Some(half_open)
     }
 
-    /// The decision is over; what it answered, for who wants to decide it anew.
-    pub fn free(&mut self, spi: Spi) -> Option<Box<Decided>> {
+    /// Clears `busy` and returns the verified request, so that the caller can retry its decision.
+    pub fn free(&mut self, spi: Spi) -> Option<Box<VerifiedAuth>> {
         let half_open = self.get_mut(spi)?;
         half_open.busy = false;
-        half_open.decided.take()
+        half_open.verified.take()
     }
 
     pub fn expire(&mut self, now: Millis) {

@@ -1,7 +1,7 @@
 //! IKE_SA_INIT, as responder (RFC 7296, 1.2 and 2.6): cookies, proposal and key exchange, NAT detection.
 //!
-//! Nothing here is authenticated, so nothing here is committed. The order is that of rising cost: duplicate, shape,
-//! cookie, room, proposal, and only then a key exchange.
+//! Nothing here is authenticated, so nothing is committed. Checks run in order of increasing cost: duplicate, syntax,
+//! cookie, capacity, proposal, and only then the key exchange.
 
 use std::net::IpAddr;
 
@@ -18,9 +18,9 @@ use crate::wire::{
 
 use super::half_open::{Announced, HalfOpen, Progress};
 use crate::ike::keys::{IntAuth, Nonces};
-use crate::ike::{Context, DropReason, Endpoint, Event, ExchangeResult, Verdict, keys, nat, negotiate, sa};
+use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, keys, nat, negotiate, sa};
 
-/// Our SPI is redrawn this often before we call it a fault of ours.
+/// Attempts to draw a free random SPI before reporting an internal error.
 const SPI_DRAWS: usize = 16;
 
 impl Endpoint {
@@ -29,10 +29,10 @@ impl Endpoint {
         header: &Header,
         datagram: &Datagram,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         //= IK-5
         if header.response {
-            return self.init_answer(header, datagram, ctx);
+            return self.init_response(header, datagram, ctx);
         }
         //= IK-2
         //= IK-13
@@ -41,15 +41,15 @@ impl Endpoint {
         }
         let key = (datagram.peer, sha256(&[&datagram.octets]));
         //= IK-15
-        if let Some(half_open) = self.half_open.made_by(&key) {
-            return Ok(say(datagram.reply(half_open.reply.clone()), ExchangeResult::Retransmitted));
+        if let Some(half_open) = self.half_open.find_by_init(&key) {
+            return Ok(send_reply(datagram.reply(half_open.reply.clone()), ExchangeResult::Retransmitted));
         }
-        if !negotiate::expects(ctx.gateway, datagram.peer.ip()) {
+        if !negotiate::accepts_address(ctx.gateway, datagram.peer.ip()) {
             return Err(DropReason::NoConnection);
         }
         let message = match Message::parse(&datagram.octets) {
             Ok(message) => message,
-            Err(error) => return self.refuse_unread(header, &error, datagram, ctx),
+            Err(error) => return self.refuse_malformed(header, &error, datagram, ctx),
         };
         let payloads = &message.payloads;
         let (Some(offer), Some(ke), Some(nonce)) = (payloads.sa(), payloads.ke(), payloads.nonce()) else {
@@ -57,7 +57,7 @@ impl Endpoint {
                 payload: crate::wire::PayloadType::NONE,
                 what: "SA, KE or Ni is missing",
             };
-            return self.refuse_unread(header, &missing, datagram, ctx);
+            return self.refuse_malformed(header, &missing, datagram, ctx);
         };
 
         //= IK-20
@@ -65,9 +65,9 @@ impl Endpoint {
         if self.half_open.under_load() {
             let secrets = ctx.view.cookie_secrets();
             let shown = payloads.notify(NotifyType::COOKIE);
-            let proven = shown
+            let has_valid_cookie = shown
                 .is_some_and(|cookie| secrets.accept(&cookie.data, datagram.peer, header.spi_i, &nonce.0));
-            if !proven {
+            if !has_valid_cookie {
                 let cookie =
                     secrets.make(datagram.peer, header.spi_i, &nonce.0).ok_or(DropReason::Overload)?;
                 let notify = Notify::new(NotifyType::COOKIE, cookie);
@@ -96,11 +96,11 @@ impl Endpoint {
             let notify = Notify::bare(NotifyType::INVALID_SYNTAX);
             return Ok(refusal(header, datagram, notify, ExchangeResult::Refused, Some("nonce too short")));
         }
-        self.half_open_for(header, datagram, &message, (chosen, answer), key, ctx)
+        self.create_half_open(header, datagram, &message, (chosen, answer), key, ctx)
     }
 
-    /// All is agreed: exchanges keys, remembers the half-open SA and replies.
-    fn half_open_for(
+    /// Performs the key exchange, stores the half-open SA and replies.
+    fn create_half_open(
         &mut self,
         header: &Header,
         datagram: &Datagram,
@@ -108,7 +108,7 @@ impl Endpoint {
         (chosen, answer): (IkeProposal, Proposal),
         key: super::half_open::InitKey,
         ctx: &mut Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         let suite = IkeSuite::from(chosen);
         let nonce_i = message.payloads.nonce().map(|nonce| nonce.0.clone()).unwrap_or_default();
         let peer_public = message.payloads.ke().map(|ke| ke.data.as_slice()).unwrap_or_default();
@@ -125,7 +125,7 @@ impl Endpoint {
         let (peer_behind_nat, we_behind_nat) =
             nat::detect(header, &message.payloads, datagram.local, datagram.peer);
         let mut reply = Message::new(Header { spi_r: spi, ..header.reply() })
-            .with(Sa::answer(answer))
+            .with(Sa::response(answer))
             .with(Ke::new(suite.group, public))
             .with(nonce_r.clone());
         let announced = Announced::of(&message.payloads);
@@ -138,7 +138,7 @@ impl Endpoint {
             }
         }
         let reply = reply.emit();
-        self.half_open.make(
+        self.half_open.create(
             key,
             HalfOpen {
                 spi,
@@ -158,11 +158,11 @@ impl Endpoint {
                 longest: None,
                 busy: false,
                 pending: None,
-                decided: None,
+                verified: None,
                 progress: Progress::default(),
             },
         );
-        Ok(say(datagram.reply(reply), ExchangeResult::Done))
+        Ok(send_reply(datagram.reply(reply), ExchangeResult::Done))
     }
 
     pub(in crate::ike) fn fresh_spi(&self, ctx: &mut Context<'_>) -> Option<Spi> {
@@ -171,32 +171,32 @@ impl Endpoint {
             .find(|&spi| !ctx.view.ike_spi_taken(spi) && !self.half_open.contains(spi))
     }
 
-    /// Octets whose header is wrong already. Only a wrong version is worth an answer (RFC 7296, 2.5).
+    /// Handles a datagram with an invalid header. Only an unsupported version gets a reply (RFC 7296, 2.5).
     //= IK-3
-    pub(in crate::ike) fn unreadable(
+    pub(in crate::ike) fn handle_invalid_header(
         &mut self,
         error: &ParseError,
         datagram: &Datagram,
         ctx: &Context<'_>,
-    ) -> Verdict {
+    ) -> Action {
         match (error, Header::peek(&datagram.octets)) {
             (ParseError::UnsupportedVersion(_), Some(header)) => self
-                .refuse_unread(&header, error, datagram, ctx)
-                .unwrap_or(Verdict::Drop(DropReason::Version)),
-            _ => Verdict::Drop(DropReason::Malformed),
+                .refuse_malformed(&header, error, datagram, ctx)
+                .unwrap_or(Action::Drop(DropReason::Version)),
+            _ => Action::Drop(DropReason::Malformed),
         }
     }
 
-    /// Answers a request that could not be read, in clear and within the ration of unprotected notifies.
+    /// Replies to a malformed request with an unprotected notify, subject to the rate limit.
     //= IK-5
     //= IK-8
-    pub(in crate::ike) fn refuse_unread(
+    pub(in crate::ike) fn refuse_malformed(
         &mut self,
         header: &Header,
         error: &ParseError,
         datagram: &Datagram,
         ctx: &Context<'_>,
-    ) -> Result<Verdict, DropReason> {
+    ) -> Result<Action, DropReason> {
         match error.notify() {
             Some(notify) if !header.response && self.may_send_stray(ctx) => {
                 Ok(refusal(header, datagram, notify, ExchangeResult::Refused, Some("malformed message")))
@@ -206,7 +206,7 @@ impl Endpoint {
     }
 }
 
-/// What we can do of what the peer can, and whose certificates we take.
+/// Returns the notifies for the capabilities that both sides support, and a CERTREQ for the CAs that we trust.
 //= IK-29
 //= IK-45
 fn announcements(peer: &Announced, gateway: &Gateway, address: IpAddr) -> Vec<Payload> {
@@ -225,33 +225,33 @@ fn announcements(peer: &Announced, gateway: &Gateway, address: IpAddr) -> Vec<Pa
     if !peer.hashes.is_empty() {
         payloads.push(Notify::signature_hashes(&Auth::HASHES).into());
     }
-    let authorities = negotiate::authorities(gateway, address);
-    if !authorities.is_empty() {
-        payloads.push(CertReq { encoding: CertEncoding::X509_SIGNATURE, authorities }.into());
+    let ca_hashes = negotiate::trusted_ca_hashes(gateway, address);
+    if !ca_hashes.is_empty() {
+        payloads.push(CertReq { encoding: CertEncoding::X509_SIGNATURE, ca_hashes }.into());
     }
     payloads
 }
 
-/// A reply in clear that says only `notify`.
+/// Sends an unprotected reply that contains only `notify`.
 fn refusal(
     header: &Header,
     datagram: &Datagram,
     notify: Notify,
     result: ExchangeResult,
     reason: Option<&'static str>,
-) -> Verdict {
+) -> Action {
     let kind = notify.kind;
     let reply = datagram.reply(Message::notification(header, notify).emit());
     let refused =
         reason.map(|reason| Event::Refused { address: reply.peer, peer: None, notify: kind, reason });
-    let mut verdict = say(reply, result);
-    if let Verdict::Send { events, .. } = &mut verdict {
+    let mut action = send_reply(reply, result);
+    if let Action::Send { events, .. } = &mut action {
         events.extend(refused);
     }
-    verdict
+    action
 }
 
-fn say(reply: Datagram, result: ExchangeResult) -> Verdict {
+fn send_reply(reply: Datagram, result: ExchangeResult) -> Action {
     let exchange = crate::wire::ExchangeType::IKE_SA_INIT;
-    Verdict::Send { datagrams: vec![reply], events: vec![Event::Exchange { exchange, result }] }
+    Action::Send { datagrams: vec![reply], events: vec![Event::Exchange { exchange, result }] }
 }

@@ -1,11 +1,11 @@
-//! What apply refuses, what it leaves behind, and that a change means the same after its way through the log.
+//! Tests which changes `apply` refuses, what it writes, and that changes survive encoding.
 
 use super::*;
 use crate::record::{Session, samples};
 
-type Shelf = BTreeMap<Spi, Arc<IkeRecord>>;
+type Store = BTreeMap<Spi, Arc<IkeRecord>>;
 
-fn shelf(records: &[&IkeRecord]) -> Shelf {
+fn store(records: &[&IkeRecord]) -> Store {
     records.iter().map(|&record| (record.spi, Arc::new(record.clone()))).collect()
 }
 
@@ -14,16 +14,16 @@ fn change(record: &IkeRecord, steps: Vec<Step>) -> Change {
     Change { guard, spi: record.spi, revision: record.revision, at: Millis(0), steps }
 }
 
-fn apply(shelf: &Shelf, change: &Change) -> Result<Writes, Refusal> {
-    change.apply(&|spi| shelf.get(&spi).cloned())
+fn apply(store: &Store, change: &Change) -> Result<Writes, Refusal> {
+    change.apply(&|spi| store.get(&spi).cloned())
 }
 
 #[test]
-fn of_two_changes_on_one_revision_one_counts() {
+fn second_change_on_same_revision_is_stale() {
     let record = samples::record(1);
-    let mut shelf = shelf(&[&record]);
-    let first = change(&record, vec![Step::Answered { message_id: record.expected, octets: vec![1] }]);
-    let second = change(&record, vec![Step::Answered { message_id: record.expected, octets: vec![2] }]);
+    let mut shelf = store(&[&record]);
+    let first = change(&record, vec![Step::Responded { message_id: record.expected, octets: vec![1] }]);
+    let second = change(&record, vec![Step::Responded { message_id: record.expected, octets: vec![2] }]);
     let writes = apply(&shelf, &first).unwrap();
     let written = writes[&record.spi].clone().unwrap();
     assert_eq!(written.revision, record.revision.next());
@@ -34,21 +34,21 @@ fn of_two_changes_on_one_revision_one_counts() {
 //= test IK-13
 //= test IK-16
 #[test]
-fn message_ids_move_by_one_and_one_request_is_outstanding() {
+fn message_ids_are_sequential_with_one_outstanding_request() {
     let record = samples::record(1);
-    let shelf = shelf(&[&record]);
-    let ask = |id| {
-        Step::Asked(Box::new(Outstanding { message_id: id, octets: vec![7], purpose: Purpose::Liveness }))
+    let shelf = store(&[&record]);
+    let request = |id| {
+        Step::Requested(Box::new(Outstanding { message_id: id, octets: vec![7], purpose: Purpose::Liveness }))
     };
     let next = record.next_request;
     for (steps, result) in [
-        (vec![ask(next)], Ok(())),
-        (vec![ask(next.next().unwrap())], Err(Refusal::OutOfOrder)),
-        (vec![ask(next), ask(next.next().unwrap())], Err(Refusal::OutOfOrder)),
-        (vec![ask(next), Step::Concluded { message_id: next }, ask(next.next().unwrap())], Ok(())),
+        (vec![request(next)], Ok(())),
+        (vec![request(next.next().unwrap())], Err(Refusal::OutOfOrder)),
+        (vec![request(next), request(next.next().unwrap())], Err(Refusal::OutOfOrder)),
+        (vec![request(next), Step::Concluded { message_id: next }, request(next.next().unwrap())], Ok(())),
         (vec![Step::Concluded { message_id: next }], Err(Refusal::OutOfOrder)),
         (
-            vec![Step::Answered { message_id: record.expected.next().unwrap(), octets: vec![] }],
+            vec![Step::Responded { message_id: record.expected.next().unwrap(), octets: vec![] }],
             Err(Refusal::OutOfOrder),
         ),
     ] {
@@ -57,12 +57,12 @@ fn message_ids_move_by_one_and_one_request_is_outstanding() {
 }
 
 #[test]
-fn a_refused_step_undoes_those_before_it() {
+fn refused_step_discards_earlier_steps() {
     let record = samples::record(1);
-    let shelf = shelf(&[&record]);
+    let shelf = store(&[&record]);
     let steps = vec![
-        Step::Answered { message_id: record.expected, octets: vec![1] },
-        Step::RemoveChild { spi_in: ChildSpi(0x0100_ffff), why: Why::PeerDeleted },
+        Step::Responded { message_id: record.expected, octets: vec![1] },
+        Step::RemoveChild { spi_in: ChildSpi(0x0100_ffff), why: CloseReason::PeerDeleted },
     ];
     assert_eq!(apply(&shelf, &change(&record, steps)), Err(Refusal::NotFound));
     assert_eq!(*shelf[&record.spi], record);
@@ -76,14 +76,14 @@ fn a_successor_inherits_children_addresses_and_session() {
     successor.children.clear();
     successor.inner_addresses.clear();
     successor.session = None;
-    let shelf = shelf(&[&record]);
+    let shelf = store(&[&record]);
     let steps = vec![Step::AddIke(Box::new(successor.clone())), Step::Inherit { by: successor.spi }];
     let writes = apply(&shelf, &change(&record, steps)).unwrap();
     let (old, new) = (writes[&record.spi].as_ref().unwrap(), writes[&successor.spi].as_ref().unwrap());
     assert_eq!(old.phase, Phase::Replaced { successor: successor.spi });
     assert!(old.children.is_empty() && old.inner_addresses.is_empty() && old.session.is_none());
     assert_eq!(new.session, record.session);
-    assert_eq!(new.children, record.children, "numbers and keys go along unchanged");
+    assert_eq!(new.children, record.children, "sequence numbers and keys are unchanged");
     assert_eq!(new.inner_addresses, record.inner_addresses);
 }
 
@@ -92,74 +92,76 @@ fn a_successor_inherits_children_addresses_and_session() {
 fn only_a_session_can_be_limited() {
     let record = samples::record(1);
     let steps = vec![Step::LimitSession(Millis(5))];
-    let refused = apply(&shelf(&[&record]), &change(&record, steps.clone()));
+    let refused = apply(&store(&[&record]), &change(&record, steps.clone()));
     assert_eq!(refused, Err(Refusal::NotInThisPhase));
     let record = IkeRecord { session: Some(samples::session()), ..record };
-    let writes = apply(&shelf(&[&record]), &change(&record, steps)).unwrap();
+    let writes = apply(&store(&[&record]), &change(&record, steps)).unwrap();
     let session = writes[&record.spi].as_ref().and_then(|record| record.session.clone());
     assert_eq!(session, Some(Session { until: Some(Millis(5)), ..samples::session() }));
 }
 
 #[test]
-fn the_first_reason_of_an_end_stays() {
+fn first_close_reason_is_kept() {
     let record = samples::record(1);
-    let shelf = shelf(&[&record]);
+    let shelf = store(&[&record]);
     let close = |why| Step::SetPhase(Phase::Closing { why });
-    let writes = apply(&shelf, &change(&record, vec![close(Why::Expired), close(Why::Terminated)])).unwrap();
-    assert_eq!(writes[&record.spi].as_ref().unwrap().phase, Phase::Closing { why: Why::Expired });
+    let writes =
+        apply(&shelf, &change(&record, vec![close(CloseReason::Expired), close(CloseReason::Terminated)]))
+            .unwrap();
+    assert_eq!(writes[&record.spi].as_ref().unwrap().phase, Phase::Closing { why: CloseReason::Expired });
 }
 
 #[test]
-fn superseding_is_silent_or_told() {
+fn supersede_removes_silently_or_closes() {
     let (old, new) = (samples::record(1), samples::record(2));
-    let shelf = shelf(&[&old]);
-    for (silently, left) in [(true, false), (false, true)] {
+    let shelf = store(&[&old]);
+    for (silently, remains) in [(true, false), (false, true)] {
         let mut establish = change(
             &new,
             vec![Step::Supersede { spi: old.spi, silently }, Step::Establish(Box::new(new.clone()))],
         );
         establish.revision = Revision(0);
         let writes = apply(&shelf, &establish).unwrap();
-        assert_eq!(writes[&old.spi].is_some(), left);
+        assert_eq!(writes[&old.spi].is_some(), remains);
         if let Some(old) = &writes[&old.spi] {
-            assert_eq!(old.phase, Phase::Closing { why: Why::Superseded });
+            assert_eq!(old.phase, Phase::Closing { why: CloseReason::Superseded });
             assert!(old.children.is_empty() && old.inner_addresses.is_empty());
         }
     }
 }
 
 #[test]
-fn changes_keep_their_meaning_on_disk() {
+fn changes_and_records_round_trip() {
     let record = samples::record(1);
     let all = vec![
         Step::Establish(Box::new(record.clone())),
         Step::Supersede { spi: Spi(5), silently: true },
-        Step::Answered { message_id: MessageId(3), octets: vec![1, 2] },
-        Step::Asked(Box::new(samples::child_rekey())),
-        Step::Asked(Box::new(samples::ike_rekey())),
+        Step::Responded { message_id: MessageId(3), octets: vec![1, 2] },
+        Step::Requested(Box::new(samples::child_rekey())),
+        Step::Requested(Box::new(samples::ike_rekey())),
         Step::Concluded { message_id: MessageId(4) },
-        Step::Crossed { nonce: vec![8; 32], spi: 77 },
+        Step::RekeyCollision { nonce: vec![8; 32], spi: 77 },
         Step::AddChild(Box::new(samples::child(1))),
         Step::SetChildPhase { spi_in: ChildSpi(300), phase: ChildPhase::Replaced },
-        Step::RemoveChild { spi_in: ChildSpi(300), why: Why::Rekeyed },
+        Step::RemoveChild { spi_in: ChildSpi(300), why: CloseReason::Rekeyed },
         Step::AddIke(Box::new(record.clone())),
         Step::Inherit { by: Spi(6) },
         Step::SetPhase(Phase::Replaced { successor: Spi(7) }),
         Step::Moved(record.path),
         Step::SetMobility(samples::mobility()),
-        Step::Asked(Box::new(samples::routability())),
-        Step::Asked(Box::new(samples::new_child())),
-        Step::Asked(Box::new(samples::authentication())),
+        Step::Requested(Box::new(samples::routability())),
+        Step::Requested(Box::new(samples::new_child())),
+        Step::Requested(Box::new(samples::authentication())),
         Step::Authenticated(record.peer_supports),
-        Step::Mixed(Box::new(record.keys.clone()), Vec::new()),
-        Step::Asked(Box::new(samples::follow_up())),
+        Step::SetKeys(Box::new(record.keys.clone()), Vec::new()),
+        Step::Requested(Box::new(samples::follow_up())),
         Step::Await(Some(Box::new(samples::awaited()))),
         Step::Await(None),
         Step::Certified(Box::new(samples::certified())),
         Step::LimitSession(Millis(5)),
         Step::Identified(record.local_id.clone()),
         Step::Synchronised { expected: MessageId(9), next_request: MessageId(7), skip: 100_000 },
-        Step::Remove { why: Why::PeerSilent },
+        Step::Remove { why: CloseReason::PeerSilent },
     ];
     let change = change(&record, all);
     assert_eq!(Change::decode(&change.encode()).unwrap(), change);
@@ -174,15 +176,15 @@ fn changes_keep_their_meaning_on_disk() {
 }
 
 #[test]
-fn only_a_peer_with_mobike_has_whereabouts_of_its_own() {
+fn set_mobility_requires_mobike() {
     let fixed = samples::record(1);
     let mobility = samples::mobility();
     let steps = vec![Step::SetMobility(mobility)];
-    let refused = apply(&shelf(&[&fixed]), &change(&fixed, steps.clone()));
+    let refused = apply(&store(&[&fixed]), &change(&fixed, steps.clone()));
     assert_eq!(refused, Err(Refusal::NotInThisPhase));
-    let before = Mobility { path: fixed.path, unproven: None };
+    let before = Mobility { path: fixed.path, unverified: None };
     let mobile = IkeRecord { mobility: Some(before), ..fixed };
-    let writes = apply(&shelf(&[&mobile]), &change(&mobile, steps)).unwrap();
+    let writes = apply(&store(&[&mobile]), &change(&mobile, steps)).unwrap();
     let written = writes[&mobile.spi].as_ref().unwrap();
-    assert_eq!((written.path, written.ike_path()), (mobile.path, mobility.path), "packets stay");
+    assert_eq!((written.path, written.ike_path()), (mobile.path, mobility.path), "the ESP path is unchanged");
 }

@@ -1,14 +1,14 @@
-//! SAs that wait for additional key exchanges.
+//! Protobuf conversions for SAs that await additional key exchanges.
 
 use super::*;
 
-impl From<&HalfMade> for pb::HalfMade {
-    fn from(it: &HalfMade) -> Self {
+impl From<&PendingSa> for pb::HalfMade {
+    fn from(it: &PendingSa) -> Self {
         let mut written = pb::HalfMade {
             nonce_i: it.nonce_i.clone(),
             nonce_r: it.nonce_r.clone(),
             first: secret(&it.secrets.first),
-            further: secret(&it.secrets.further),
+            further: secret(&it.secrets.additional),
             done: it.done,
             ..pb::HalfMade::default()
         };
@@ -22,7 +22,7 @@ impl From<&HalfMade> for pb::HalfMade {
     }
 }
 
-impl TryFrom<pb::HalfMade> for HalfMade {
+impl TryFrom<pb::HalfMade> for PendingSa {
     type Error = DecodeError;
     fn try_from(it: pb::HalfMade) -> Result<Self> {
         let sa = match it.child {
@@ -33,31 +33,31 @@ impl TryFrom<pb::HalfMade> for HalfMade {
                 suite: need(it.suite, "a suite")?.try_into()?,
             },
         };
-        let secrets = SharedSecrets { first: Secret::from(it.first), further: Secret::from(it.further) };
-        Ok(HalfMade { sa, nonce_i: it.nonce_i, nonce_r: it.nonce_r, secrets, done: it.done })
+        let secrets = SharedSecrets { first: Secret::from(it.first), additional: Secret::from(it.further) };
+        Ok(PendingSa { sa, nonce_i: it.nonce_i, nonce_r: it.nonce_r, secrets, done: it.done })
     }
 }
 
-impl From<&Awaited> for pb::Awaited {
-    fn from(it: &Awaited) -> Self {
-        pb::Awaited { half_made: Some((&it.half_made).into()), link: it.link.clone(), since: it.since.0 }
+impl From<&AwaitedFollowUp> for pb::Awaited {
+    fn from(it: &AwaitedFollowUp) -> Self {
+        pb::Awaited { half_made: Some((&it.pending).into()), link: it.link.clone(), since: it.since.0 }
     }
 }
 
-impl TryFrom<pb::Awaited> for Awaited {
+impl TryFrom<pb::Awaited> for AwaitedFollowUp {
     type Error = DecodeError;
     fn try_from(it: pb::Awaited) -> Result<Self> {
-        let half_made = need(it.half_made, "an SA that is agreed on")?.try_into()?;
-        Ok(Awaited { half_made, link: it.link, since: Millis(it.since) })
+        let pending = need(it.half_made, "a pending SA")?.try_into()?;
+        Ok(AwaitedFollowUp { pending, link: it.link, since: Millis(it.since) })
     }
 }
 
 impl From<&FollowUp> for pb::FollowUp {
     fn from(it: &FollowUp) -> Self {
         pb::FollowUp {
-            half_made: Some((&it.half_made).into()),
+            half_made: Some((&it.pending).into()),
             private: secret(&it.private),
-            crossed: it.crossed.map(|spi| spi.0),
+            crossed: it.collision.map(|spi| spi.0),
         }
     }
 }
@@ -65,7 +65,7 @@ impl From<&FollowUp> for pb::FollowUp {
 impl TryFrom<pb::FollowUp> for FollowUp {
     type Error = DecodeError;
     fn try_from(it: pb::FollowUp) -> Result<Self> {
-        let half_made = need(it.half_made, "an SA that is agreed on")?.try_into()?;
-        Ok(FollowUp { half_made, private: Secret::from(it.private), crossed: it.crossed.map(Spi) })
+        let pending = need(it.half_made, "a pending SA")?.try_into()?;
+        Ok(FollowUp { pending, private: Secret::from(it.private), collision: it.crossed.map(Spi) })
     }
 }

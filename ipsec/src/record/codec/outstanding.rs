@@ -1,4 +1,4 @@
-//! Requests of ours that are not answered yet, with all that their answers need.
+//! Protobuf conversions for outstanding requests and the state needed to process their responses.
 
 use super::*;
 
@@ -20,10 +20,10 @@ impl From<&Outstanding> for pb::Outstanding {
             Purpose::Routability { cookie } => (it.purpose, it.cookie) = (6, cookie.clone()),
             Purpose::NewChild(child) => (it.purpose, it.rekey) = (7, Some((&**child).into())),
             Purpose::Authenticate(ours) => {
-                let Authentication { answer, nonce_r, int_auth, child } = &**ours;
+                let Authentication { init_response, nonce_r, int_auth, child } = &**ours;
                 (it.purpose, it.rekey) = (8, Some(child.into()));
                 it.authentication = Some(pb::Authentication {
-                    answer: answer.clone(),
+                    answer: init_response.clone(),
                     nonce_r: nonce_r.clone(),
                     int_auth: int_auth.clone(),
                 });
@@ -49,10 +49,10 @@ impl TryFrom<pb::Outstanding> for Outstanding {
             6 => Purpose::Routability { cookie: outstanding.cookie },
             7 => Purpose::NewChild(Box::new(rekey?.try_into()?)),
             8 => {
-                let pb::Authentication { answer, nonce_r, int_auth } =
+                let pb::Authentication { answer: init_response, nonce_r, int_auth } =
                     need(outstanding.authentication, "an authentication")?;
                 let child = rekey?.try_into()?;
-                Purpose::Authenticate(Box::new(Authentication { answer, nonce_r, int_auth, child }))
+                Purpose::Authenticate(Box::new(Authentication { init_response, nonce_r, int_auth, child }))
             }
             30 => Purpose::FollowUp(Box::new(need(outstanding.follow_up, "a follow-up")?.try_into()?)),
             _ => return Err(DecodeError("an unknown purpose")),
@@ -64,7 +64,7 @@ impl TryFrom<pb::Outstanding> for Outstanding {
 impl From<&ChildRekey> for pb::Rekey {
     fn from(rekey: &ChildRekey) -> Self {
         let (group, private) = private_key(rekey.private.as_ref());
-        let crossed = rekey.crossed.as_ref();
+        let crossed = rekey.collision.as_ref();
         pb::Rekey {
             old_spi: rekey.old_spi_in.0.into(),
             new_spi: rekey.new_spi_in.0.into(),
@@ -88,7 +88,7 @@ impl TryFrom<pb::Rekey> for ChildRekey {
             nonce: rekey.nonce,
             private: optional_group(rekey.group)?.map(|group| (group, Secret::from(rekey.private))),
             additional: additional_of(&rekey.additional)?,
-            crossed: crossed.transpose()?,
+            collision: crossed.transpose()?,
         })
     }
 }
@@ -96,7 +96,7 @@ impl TryFrom<pb::Rekey> for ChildRekey {
 impl From<&IkeRekey> for pb::Rekey {
     fn from(rekey: &IkeRekey) -> Self {
         let (group, private) = private_key(Some(&rekey.private));
-        let crossed = rekey.crossed.as_ref();
+        let crossed = rekey.collision.as_ref();
         pb::Rekey {
             old_spi: 0,
             new_spi: rekey.new_spi.0,
@@ -117,7 +117,7 @@ impl TryFrom<pb::Rekey> for IkeRekey {
             new_spi: Spi(rekey.new_spi),
             nonce: rekey.nonce,
             private: (group_of(rekey.group)?, Secret::from(rekey.private)),
-            crossed: rekey.crossed.map(|crossed| (crossed.nonce, Spi(crossed.spi))),
+            collision: rekey.crossed.map(|crossed| (crossed.nonce, Spi(crossed.spi))),
         })
     }
 }
@@ -156,5 +156,5 @@ fn private_key(private: Option<&(Group, Secret)>) -> (u32, Vec<u8>) {
 }
 
 fn child_spi(number: u64) -> Result<ChildSpi> {
-    u32::try_from(number).map(ChildSpi).map_err(|_| DecodeError("a child SPI"))
+    u32::try_from(number).map(ChildSpi).map_err(|_| DecodeError("a Child SA SPI"))
 }

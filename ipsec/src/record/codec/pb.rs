@@ -1,6 +1,6 @@
-//! The messages themselves: their tags are the format, and none is used again for another meaning.
+//! The protobuf messages. Their tags define the format and are never reused.
 //!
-//! SPIs, keys and addresses are plain numbers and octets here; `codec` gives them their types and checks them.
+//! SPIs, keys and addresses are plain integers and bytes here; `codec` validates and converts them.
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Ike {
@@ -61,7 +61,7 @@ pub struct Ike {
     pub synchronised: Option<u32>,
 }
 
-/// Stands in the place of SK_pi: see `used_secret`.
+/// Stored in place of SK_pi; see `used_secret`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AnnotatedKey {
     #[prost(bytes = "vec", tag = "1")]
@@ -82,10 +82,10 @@ pub struct UsedSecret {
     pub digest: u64,
 }
 
-/// What has vouched for a peer with a certificate.
+/// The validated certification path of a peer.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Certified {
-    /// From its own certificate on.
+    /// Starts with the peer's own certificate.
     #[prost(message, repeated, tag = "1")]
     pub links: Vec<Link>,
     #[prost(int64, tag = "2")]
@@ -100,7 +100,7 @@ pub struct Link {
     pub serial: Vec<u8>,
 }
 
-/// Of a user whom a RADIUS server has let in.
+/// The session of a user authorized by a RADIUS server.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Session {
     #[prost(fixed64, tag = "1")]
@@ -157,7 +157,7 @@ pub struct Address {
     pub port: u32,
 }
 
-/// Of an IKE SA (all but esn) or of a child (no prf; group 0: none).
+/// The algorithms of an IKE SA (no `esn`) or of a Child SA (no `prf`; `group` 0 means none).
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Suite {
     #[prost(uint32, tag = "1")]
@@ -170,7 +170,7 @@ pub struct Suite {
     pub group: u32,
     #[prost(bool, tag = "5")]
     pub esn: bool,
-    /// ADDKE1 and on, 0 where there is none.
+    /// ADDKE1 onwards; 0 means none.
     #[prost(uint32, repeated, tag = "30")]
     pub additional: Vec<u32>,
 }
@@ -226,7 +226,7 @@ pub struct Authentication {
     pub int_auth: Vec<u8>,
 }
 
-/// An SA that wants more key exchanges: `child` without keys, or an IKE SA of these SPIs and this suite.
+/// An SA that awaits additional key exchanges: `child` without keys, or an IKE SA with these SPIs and this suite.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct HalfMade {
     #[prost(message, optional, tag = "1")]
@@ -269,7 +269,7 @@ pub struct FollowUp {
     pub crossed: Option<u64>,
 }
 
-/// Also a new child: in nobody's place, and with a name.
+/// A rekey, or a new Child SA, which has a name and no `old_spi`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Rekey {
     #[prost(fixed64, tag = "1")]

@@ -1,4 +1,4 @@
-//! Changes and their steps.
+//! Protobuf conversions for changes and their steps.
 
 use super::*;
 
@@ -21,7 +21,7 @@ impl TryFrom<pb::Change> for Change {
     fn try_from(change: pb::Change) -> Result<Self> {
         Ok(Change {
             guard: Guard {
-                segment: Segment(small(change.segment)?),
+                segment: Segment(narrow(change.segment)?),
                 epoch: Epoch(change.epoch),
                 incarnation: Incarnation(change.incarnation),
             },
@@ -44,16 +44,16 @@ impl From<&Step> for pb::Kind {
             Step::Supersede { spi, silently } => {
                 pb::Kind::Supersede(pb::Supersede { spi: spi.0, silently: *silently })
             }
-            Step::Answered { message_id, octets } => {
+            Step::Responded { message_id, octets } => {
                 pb::Kind::Answered(pb::Reply { message_id: message_id.0, octets: octets.clone() })
             }
-            Step::Asked(outstanding) => pb::Kind::Asked((&**outstanding).into()),
+            Step::Requested(outstanding) => pb::Kind::Asked((&**outstanding).into()),
             Step::Synchronised { expected, next_request, skip } => {
                 let (expected, next_request) = (expected.0, next_request.0);
                 pb::Kind::Synchronised(pb::Synchronised { expected, next_request, skip: *skip })
             }
             Step::Concluded { message_id } => pb::Kind::Concluded(message_id.0),
-            Step::Crossed { nonce, spi } => {
+            Step::RekeyCollision { nonce, spi } => {
                 pb::Kind::Crossed(pb::Crossed { nonce: nonce.clone(), spi: *spi })
             }
             Step::AddChild(child) => pb::Kind::AddChild((&**child).into()),
@@ -74,7 +74,7 @@ impl From<&Step> for pb::Kind {
             Step::Await(awaited) => {
                 pb::Kind::Await(pb::Await { awaited: awaited.as_deref().map(Into::into) })
             }
-            Step::Mixed(keys, secrets) => pb::Kind::Mixed(pb::Keys { keys: write_keys(keys, secrets) }),
+            Step::SetKeys(keys, secrets) => pb::Kind::Mixed(pb::Keys { keys: write_keys(keys, secrets) }),
             Step::Certified(path) => pb::Kind::Certified((&**path).into()),
             Step::Remove { why } => pb::Kind::Remove(why_number(*why)),
         }
@@ -88,15 +88,15 @@ impl TryFrom<pb::Kind> for Step {
             pb::Kind::Establish(record) => Step::Establish(Box::new(record.try_into()?)),
             pb::Kind::Supersede(it) => Step::Supersede { spi: Spi(it.spi), silently: it.silently },
             pb::Kind::Answered(reply) => {
-                Step::Answered { message_id: MessageId(reply.message_id), octets: reply.octets }
+                Step::Responded { message_id: MessageId(reply.message_id), octets: reply.octets }
             }
-            pb::Kind::Asked(outstanding) => Step::Asked(Box::new(outstanding.try_into()?)),
+            pb::Kind::Asked(outstanding) => Step::Requested(Box::new(outstanding.try_into()?)),
             pb::Kind::Synchronised(pb::Synchronised { expected, next_request, skip }) => {
                 let (expected, next_request) = (MessageId(expected), MessageId(next_request));
                 Step::Synchronised { expected, next_request, skip }
             }
             pb::Kind::Concluded(message_id) => Step::Concluded { message_id: MessageId(message_id) },
-            pb::Kind::Crossed(crossed) => Step::Crossed { nonce: crossed.nonce, spi: crossed.spi },
+            pb::Kind::Crossed(crossed) => Step::RekeyCollision { nonce: crossed.nonce, spi: crossed.spi },
             pb::Kind::AddChild(child) => Step::AddChild(Box::new(child.try_into()?)),
             pb::Kind::SetChildPhase(it) => Step::SetChildPhase {
                 spi_in: ChildSpi(it.spi_in),
@@ -118,7 +118,7 @@ impl TryFrom<pb::Kind> for Step {
             }
             pb::Kind::Mixed(it) => {
                 let (keys, secrets) = read_keys(it.keys)?;
-                Step::Mixed(Box::new(keys), secrets)
+                Step::SetKeys(Box::new(keys), secrets)
             }
             pb::Kind::Certified(path) => Step::Certified(Box::new(path.try_into()?)),
             pb::Kind::Remove(why) => Step::Remove { why: why_of(why)? },
@@ -155,7 +155,7 @@ mod tests {
             revision: Revision(7),
             at: Millis(77),
             steps: vec![
-                Step::Asked(Box::new(samples::routability())),
+                Step::Requested(Box::new(samples::routability())),
                 Step::SetMobility(samples::mobility()),
                 Step::AddIke(Box::new(record)),
             ],
@@ -174,10 +174,10 @@ mod tests {
             revision: Revision(7),
             at: Millis(77),
             steps: vec![
-                Step::Asked(Box::new(samples::follow_up())),
+                Step::Requested(Box::new(samples::follow_up())),
                 Step::Await(Some(Box::new(samples::awaited()))),
                 Step::Await(None),
-                Step::Mixed(Box::new(record.keys.clone()), Vec::new()),
+                Step::SetKeys(Box::new(record.keys.clone()), Vec::new()),
                 Step::Authenticated(supports),
                 Step::AddIke(Box::new(record)),
             ],
@@ -248,9 +248,9 @@ mod tests {
                     non_first_fragments: true,
                     ..PeerSupports::default()
                 }),
-                Step::Asked(Box::new(samples::new_child())),
-                Step::SetPhase(Phase::Closing { why: Why::NotAuthentic }),
-                Step::Remove { why: Why::Refused },
+                Step::Requested(Box::new(samples::new_child())),
+                Step::SetPhase(Phase::Closing { why: CloseReason::NotAuthentic }),
+                Step::Remove { why: CloseReason::Refused },
             ],
         };
         assert_eq!(Change::decode(&golden::same("start.v1.bin", &change.encode())), Ok(change));

@@ -1,4 +1,4 @@
-//! Proposals that come back as they went out, those of others, and those that break the rules.
+//! Tests SA payload encoding, validation, and matching of responses to offers.
 
 use super::*;
 
@@ -23,21 +23,25 @@ fn ike_suite() -> IkeProposal {
 fn lengths_counts_and_markers_must_agree() {
     let one = |marker: &str, length: &str, rest: &str| format!("{marker}00 {length} {rest}");
     for (text, fits, why) in [
-        (one("00", "001c", &format!("01010002 {AES} {DH}")), true, "as it should be"),
-        (one("02", "001c", &format!("01010002 {AES} {DH}")), false, "promises another proposal"),
+        (one("00", "001c", &format!("01010002 {AES} {DH}")), true, "valid"),
+        (one("02", "001c", &format!("01010002 {AES} {DH}")), false, "announces another proposal"),
         (one("03", "001c", &format!("01010002 {AES} {DH}")), false, "marker of a transform"),
         (one("00", "001b", &format!("01010002 {AES} {DH}")), false, "proposal cut short"),
         (one("00", "001d", &format!("01010002 {AES} {DH}")), false, "proposal runs over its parent"),
-        (one("00", "001d", &format!("01010002 {AES} {DH} 00")), false, "octet behind the transforms"),
-        (one("00", "001c", &format!("01010002 {AES} {DH} 00")), false, "octet behind the proposal"),
-        (one("00", "001c", &format!("01010001 {AES} {DH}")), false, "fewer counted than there are"),
-        (one("00", "001c", &format!("01010003 {AES} {DH}")), false, "more counted than there are"),
+        (one("00", "001d", &format!("01010002 {AES} {DH} 00")), false, "octet after the transforms"),
+        (one("00", "001c", &format!("01010002 {AES} {DH} 00")), false, "octet after the proposal"),
+        (one("00", "001c", &format!("01010001 {AES} {DH}")), false, "transform count too low"),
+        (one("00", "001c", &format!("01010003 {AES} {DH}")), false, "transform count too high"),
         (
             one("00", "001c", &format!("01010002 {} {DH}", AES.replacen("03", "00", 1))),
             false,
             "last too early",
         ),
-        (one("00", "001c", &format!("01010002 {AES} {}", DH.replacen("00", "03", 1))), false, "no last one"),
+        (
+            one("00", "001c", &format!("01010002 {AES} {}", DH.replacen("00", "03", 1))),
+            false,
+            "no last marker",
+        ),
         (one("00", "0003", ""), false, "length below its header"),
         (one("00", "0010", "01030400 000001f4 0000"), false, "octets instead of transforms"),
         (
@@ -56,7 +60,7 @@ fn lengths_counts_and_markers_must_agree() {
 
 //= test IK-35
 #[test]
-fn offers_count_from_one_and_answers_may_name_any() {
+fn offers_are_numbered_from_one_and_responses_freely() {
     let esp = |marker: u8, number: u8| format!("{marker:02x}00000c {number:02x}030400 000001f4");
     for (numbers, fits) in [
         (&[1][..], true),
@@ -80,7 +84,7 @@ fn counts_are_bounded() {
         let proposal =
             Proposal { number: 1, protocol: ProtocolId::IKE, spi: vec![], transforms: vec![kind; count] };
         let mut out = Vec::new();
-        Sa::answer(proposal).emit(&mut out);
+        Sa::response(proposal).emit(&mut out);
         Sa::parse(&out).is_ok()
     };
     assert!(transforms(TRANSFORMS_MAX) && !transforms(TRANSFORMS_MAX + 1));
@@ -96,7 +100,7 @@ fn counts_are_bounded() {
 
 //= test IK-33
 #[test]
-fn an_unknown_attribute_spoils_its_transform_only() {
+fn unknown_attribute_invalidates_only_its_transform() {
     let mut transform = Transform::encr(Cipher::AesGcm256);
     assert_eq!(transform.as_cipher(), Some(Cipher::AesGcm256));
     transform.attributes.push(Attribute::Short { kind: 99, value: 1 });
@@ -110,7 +114,7 @@ fn an_unknown_attribute_spoils_its_transform_only() {
 
 //= test IK-36
 #[test]
-fn an_aead_goes_without_integrity() {
+fn aead_proposal_has_no_integrity_transform() {
     let aead = Proposal::ike(1, None, &ike_suite());
     assert!(!aead.has(TransformType::INTEG));
     let cbc = Protection::new(Cipher::AesCbc128, Some(Integ::HmacSha256_128)).unwrap();
@@ -121,7 +125,7 @@ fn an_aead_goes_without_integrity() {
 //= test IK-35
 //= test IK-38
 #[test]
-fn spis_of_the_three_uses() {
+fn proposal_spi_size_matches_its_use() {
     assert!(Proposal::ike(1, None, &ike_suite()).spi.is_empty());
     let rekey = Proposal::ike(1, Some(Spi(7)), &ike_suite());
     assert_eq!((rekey.spi.len(), rekey.ike_spi()), (8, Some(Spi(7))));
@@ -140,7 +144,7 @@ fn spis_of_the_three_uses() {
 //= test KE-2
 //= test KE-3
 #[test]
-fn additional_key_exchanges_of_an_answer() {
+fn additional_key_exchanges_are_read_from_response() {
     let of = |transforms: Vec<Transform>| {
         let plain = Proposal::ike(1, None, &ike_suite());
         let transforms = plain.transforms.iter().cloned().chain(transforms).collect();
@@ -151,7 +155,7 @@ fn additional_key_exchanges_of_an_answer() {
     let suite = IkeProposal { additional: AdditionalKe::first(Group::MlKem768), ..ike_suite() };
     assert_eq!(of(vec![mlkem(1)]), Proposal::ike(1, None, &suite));
     assert_eq!(mlkem(1), Transform::new(TransformType(6), 36));
-    for (transforms, wants, found) in [
+    for (transforms, has_additional, found) in [
         (vec![], false, Some(AdditionalKe::NONE)),
         (vec![none(TransformType::ADDKE3)], false, Some(AdditionalKe::NONE)),
         (vec![mlkem(1)], true, Some(suite.additional)),
@@ -161,7 +165,11 @@ fn additional_key_exchanges_of_an_answer() {
         (vec![Transform::new(TransformType::ADDKE1, 999)], true, None),
     ] {
         let proposal = of(transforms);
-        assert_eq!((proposal.has_additional(), proposal.additional()), (wants, found), "{proposal:?}");
+        assert_eq!(
+            (proposal.has_additional(), proposal.additional()),
+            (has_additional, found),
+            "{proposal:?}"
+        );
     }
     let child = EspProposal {
         additional: suite.additional,
@@ -173,7 +181,7 @@ fn additional_key_exchanges_of_an_answer() {
 
 //= test IK-39
 #[test]
-fn answers_are_checked_against_the_offer() {
+fn responses_are_checked_against_the_offer() {
     let suite = EspProposal::new(gcm(), None, None);
     let offer = Sa::new(vec![
         Proposal::esp(1, ChildSpi(256), &suite, false),
@@ -181,11 +189,13 @@ fn answers_are_checked_against_the_offer() {
     ]);
     let good = EspProposal { esn: Some(false), ..suite };
     let answer = |number, suite: &EspProposal| Proposal::esp(number, ChildSpi(999), suite, true);
-    assert!(Sa::answer(answer(1, &good)).answers(&offer));
-    assert!(Sa::answer(answer(2, &EspProposal { group: Some(Group::Ecp256), ..good })).answers(&offer));
+    assert!(Sa::response(answer(1, &good)).matches_offer(&offer));
+    assert!(
+        Sa::response(answer(2, &EspProposal { group: Some(Group::Ecp256), ..good })).matches_offer(&offer)
+    );
     let other = Protection::new(Cipher::AesGcm128, None).unwrap();
     for (why, proposal) in [
-        ("both kinds of numbers", answer(1, &suite)),
+        ("both ESN and no ESN", answer(1, &suite)),
         ("a number that was not offered", answer(3, &good)),
         ("a key length that was not offered", answer(1, &EspProposal { protection: other, ..good })),
         ("a group that was not offered", answer(1, &EspProposal { group: Some(Group::Ecp256), ..good })),
@@ -194,7 +204,7 @@ fn answers_are_checked_against_the_offer() {
         ("another protocol", Proposal { protocol: ProtocolId::AH, ..answer(1, &good) }),
         ("no SPI", Proposal { spi: vec![], ..answer(1, &good) }),
     ] {
-        assert!(!Sa::answer(proposal).answers(&offer), "{why}");
+        assert!(!Sa::response(proposal).matches_offer(&offer), "{why}");
     }
-    assert!(!Sa::new(vec![answer(1, &good), answer(1, &good)]).answers(&offer), "two proposals");
+    assert!(!Sa::new(vec![answer(1, &good), answer(1, &good)]).matches_offer(&offer), "two proposals");
 }

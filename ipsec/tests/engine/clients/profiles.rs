@@ -1,46 +1,47 @@
-//! What the built-in clients and the gateways of others say: data, as their offers and messages stand in the logs of who
-//! has met them.
+//! Profiles of built-in clients and third-party gateways: their offers and messages, as published logs show them.
 //!
 //! Sources: the interoperability pages of strongSwan's documentation with its logs of Windows; logs in the issues of
 //! strongSwan, Libreswan (222, 765, 1450: iOS, Azure, macOS 14) and hwdsl2/setup-ipsec-vpn (Android, macOS); Android's
-//! IKE library; the guides of AWS, Google Cloud, Cisco and Fortinet. Orders of messages that no log shows are strongSwan's.
+//! IKE library; the guides of AWS, Google Cloud, Cisco and Fortinet. Where no log shows the payload order, strongSwan's is used.
 
-/// Words as in `words.rs`.
+/// A client's behavior, in the notation of `words.rs`.
 pub struct Profile {
     pub name: &'static str,
-    /// What the gateway is configured to take.
-    pub ours: &'static [&'static str],
+    /// The proposals configured on the gateway.
+    pub configured: &'static [&'static str],
     pub ike: &'static [&'static str],
-    /// The groups come at rekeys only.
+    /// Groups apply only to rekeys.
     pub esp: &'static [&'static str],
     pub init: &'static str,
     pub auth: &'static str,
-    /// Networks behind a gateway, which has a key. Without any it is a laptop behind a NAT, with a password.
+    /// The networks behind a gateway that uses a pre-shared key. If empty, the peer is a laptop behind a NAT with a
+    /// password.
     pub networks: &'static [&'static str],
-    /// Minutes after which it rekeys its child and its IKE SA; 0: later than we do.
+    /// Minutes after which it rekeys its Child SA and its IKE SA. 0 means later than the gateway.
     pub rekeys: (u64, u64),
-    pub habits: &'static [Habit],
-    /// What it gets for IKE and ESP.
-    pub gets: (&'static str, &'static str),
+    pub quirks: &'static [Quirk],
+    /// The expected IKE and ESP suites.
+    pub expected: (&'static str, &'static str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Habit {
-    /// Asks for everything once more when it rekeys a child.
-    Widens,
-    /// Rekeys its IKE SA with the proposal that was taken, under its old number.
-    KeepsNumber,
-    /// Answers the rekey of a child that it has not begun with an error of its own.
-    WantsToBegin,
-    /// Takes no child without a key exchange of its own, but for the first one.
-    WantsSecrecy,
-    /// Is offered EAP-TLS first, and asks for MSCHAPv2 instead.
+pub enum Quirk {
+    /// Requests its original, wide selectors when it rekeys a Child SA.
+    WidensSelectors,
+    /// Rekeys its IKE SA with only the selected proposal, under its original number.
+    KeepsProposalNumber,
+    /// Refuses Child SA rekeys that it did not initiate, with a private error notify.
+    RefusesPeerRekey,
+    /// Requires PFS for every Child SA except the first.
+    RequiresPfs,
+    /// Is offered EAP-TLS first, and requests MSCHAPv2 with a Nak.
     Naks,
-    /// Is a machine, by the subject of its certificate, and names so many authorities that it needs this many fragments.
+    /// Uses a machine certificate with its subject as identity, and lists so many CAs that it needs this many
+    /// fragments.
     Machine { fragments: usize },
 }
 
-use Habit::{KeepsNumber, Machine, Naks, WantsSecrecy, WantsToBegin, Widens};
+use Quirk::{KeepsProposalNumber, Machine, Naks, RefusesPeerRekey, RequiresPfs, WidensSelectors};
 
 const MODERN: &[&str] = &["modern"];
 const LEGACY: &[&str] = &["modern", "legacy"];
@@ -58,21 +59,21 @@ const SITE_AUTH: &str = "IDi N(INIT_CONTACT) IDr AUTH SA TSi TSr";
 
 const WINDOWS: Profile = Profile {
     name: "Windows after Set-VpnConnectionIPsecConfiguration",
-    ours: MODERN,
+    configured: MODERN,
     ike: &["aes256gcm16-prfsha384-ecp384"],
     esp: &["aes256gcm16-ecp384"],
     init: WINDOWS_INIT,
     auth: WINDOWS_AUTH,
     networks: &[],
     rekeys: (58, 0),
-    habits: &[Widens, WantsToBegin],
-    gets: ("aes256gcm16-prfsha384-ecp384", "aes256gcm16"),
+    quirks: &[WidensSelectors, RefusesPeerRekey],
+    expected: ("aes256gcm16-prfsha384-ecp384", "aes256gcm16"),
 };
 
 pub const PROFILES: &[Profile] = &[
     Profile {
         name: "Windows 10 and 11 out of the box",
-        ours: LEGACY,
+        configured: LEGACY,
         ike: &[
             "3des-sha1-modp1024",
             "3des-sha256-modp1024",
@@ -92,30 +93,30 @@ pub const PROFILES: &[Profile] = &[
         auth: WINDOWS_AUTH,
         networks: &[],
         rekeys: (58, 0),
-        habits: &[Widens, WantsToBegin],
-        gets: ("aes256-sha256-modp1024", "aes256-sha1"),
+        quirks: &[WidensSelectors, RefusesPeerRekey],
+        expected: ("aes256-sha256-modp1024", "aes256-sha1"),
     },
     WINDOWS,
     Profile {
         name: "Windows with a password, where others have certificates",
-        habits: &[Widens, WantsToBegin, Naks],
+        quirks: &[WidensSelectors, RefusesPeerRekey, Naks],
         ..WINDOWS
     },
     Profile {
         name: "Windows with a machine certificate",
         auth: MACHINE_AUTH,
-        habits: &[Widens, WantsToBegin, Machine { fragments: 29 }],
+        quirks: &[WidensSelectors, RefusesPeerRekey, Machine { fragments: 29 }],
         ..WINDOWS
     },
     Profile {
-        name: "the same with as many fragments as we take",
+        name: "Windows with a machine certificate and the maximum number of fragments",
         auth: MACHINE_AUTH,
-        habits: &[Widens, WantsToBegin, Machine { fragments: 64 }],
+        quirks: &[WidensSelectors, RefusesPeerRekey, Machine { fragments: 64 }],
         ..WINDOWS
     },
     Profile {
         name: "macOS 14 and iOS 17, by a profile that names no suite",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes256gcm16-prfsha256-ecp256",
             "aes256gcm16-prfsha256-modp2048",
@@ -127,12 +128,12 @@ pub const PROFILES: &[Profile] = &[
         auth: APPLE_AUTH,
         networks: &[],
         rekeys: (24, 48),
-        habits: &[KeepsNumber],
-        gets: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
+        quirks: &[KeepsProposalNumber],
+        expected: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
     },
     Profile {
-        name: "the same where the third of its proposals was taken",
-        ours: &["aes256-sha256-ecp256"],
+        name: "macOS 14 and iOS 17, with the third proposal selected",
+        configured: &["aes256-sha256-ecp256"],
         ike: &[
             "aes256gcm16-prfsha256-ecp256",
             "aes256gcm16-prfsha256-modp2048",
@@ -144,12 +145,12 @@ pub const PROFILES: &[Profile] = &[
         auth: APPLE_AUTH,
         networks: &[],
         rekeys: (24, 48),
-        habits: &[KeepsNumber],
-        gets: ("aes256-sha256-ecp256", "aes256-sha256"),
+        quirks: &[KeepsProposalNumber],
+        expected: ("aes256-sha256-ecp256", "aes256-sha256"),
     },
     Profile {
         name: "iOS 16, set up by hand",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes256-sha256-modp2048",
             "aes256-sha256-ecp256",
@@ -162,12 +163,12 @@ pub const PROFILES: &[Profile] = &[
         auth: APPLE_AUTH,
         networks: &[],
         rekeys: (0, 0),
-        habits: &[],
-        gets: ("aes256-sha256-modp2048", "aes256-sha256"),
+        quirks: &[],
+        expected: ("aes256-sha256-modp2048", "aes256-sha256"),
     },
     Profile {
         name: "Android 11 and later",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes256ctr-aes256-aes192ctr-aes192-aes128ctr-aes128-sha512-sha384-sha256-aesxcbc-aescmac-\
              modp4096-x25519-modp3072-modp2048-prfsha1-prfaesxcbc-prfsha256-prfsha384-prfsha512-prfaescmac",
@@ -184,12 +185,12 @@ pub const PROFILES: &[Profile] = &[
         auth: "IDi IDr SA TSi TSr CPRQ(ADDR ADDR6 DNS DNS6) N(MOBIKE_SUP)",
         networks: &[],
         rekeys: (60, 120),
-        habits: &[],
-        gets: ("aes256gcm16-prfsha256-modp4096", "aes256gcm16"),
+        quirks: &[],
+        expected: ("aes256gcm16-prfsha256-modp4096", "aes256gcm16"),
     },
     Profile {
         name: "Libreswan",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes256gcm16-prfsha512-prfsha256-ecp256-ecp384-ecp521-x25519-modp4096-modp3072-modp2048-modp8192",
             "aes128gcm16-prfsha512-prfsha256-ecp256-ecp384-ecp521-x25519-modp4096-modp3072-modp2048-modp8192",
@@ -201,12 +202,12 @@ pub const PROFILES: &[Profile] = &[
         auth: SITE_AUTH,
         networks: &["10.20.0.0/16"],
         rekeys: (470, 470),
-        habits: &[],
-        gets: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
+        quirks: &[],
+        expected: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
     },
     Profile {
         name: "OpenIKED",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes128gcm16-aes256gcm16-prfsha256-prfsha384-prfsha512-prfsha1-\
              x25519-ecp521-ecp384-ecp256-modp4096-modp3072-modp2048-modp1536-modp1024",
@@ -221,12 +222,12 @@ pub const PROFILES: &[Profile] = &[
         auth: SITE_AUTH,
         networks: &["10.20.0.0/16"],
         rekeys: (180, 0),
-        habits: &[],
-        gets: ("aes256gcm16-prfsha256-x25519", "aes256gcm16-esn"),
+        quirks: &[],
+        expected: ("aes256gcm16-prfsha256-x25519", "aes256gcm16-esn"),
     },
     Profile {
         name: "AWS Site-to-Site VPN, with its default options",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes128-aes256-sha1-sha256-sha384-sha512-modp1024-modp2048-modp3072-modp4096-ecp256-ecp384-ecp521",
             "aes128gcm16-aes256gcm16-prfsha1-prfsha256-prfsha384-prfsha512-\
@@ -240,12 +241,12 @@ pub const PROFILES: &[Profile] = &[
         auth: SITE_AUTH,
         networks: EVERYTHING,
         rekeys: (48, 470),
-        habits: &[WantsSecrecy],
-        gets: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
+        quirks: &[RequiresPfs],
+        expected: ("aes256gcm16-prfsha256-ecp256", "aes256gcm16"),
     },
     Profile {
         name: "Azure VPN gateway, with its default policy",
-        ours: LEGACY,
+        configured: LEGACY,
         ike: &[
             "aes256-sha1-modp1024",
             "aes256-sha256-modp1024",
@@ -259,12 +260,12 @@ pub const PROFILES: &[Profile] = &[
         auth: "IDi AUTH SA TSi TSr",
         networks: EVERYTHING,
         rekeys: (350, 456),
-        habits: &[],
-        gets: ("aes256-sha256-modp1024", "aes256gcm16"),
+        quirks: &[],
+        expected: ("aes256-sha256-modp1024", "aes256gcm16"),
     },
     Profile {
         name: "Google Cloud VPN",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes256gcm16-aes192gcm16-aes128gcm16-prfsha512-prfsha384-prfsha256-prfsha1-\
              modp2048-modp4096-modp3072-ecp256-ecp384-x25519-modp1536-modp1024",
@@ -279,12 +280,12 @@ pub const PROFILES: &[Profile] = &[
         auth: SITE_AUTH,
         networks: &["10.20.0.0/16", "10.30.0.0/16", "10.31.7.0/24"],
         rekeys: (170, 590),
-        habits: &[WantsSecrecy],
-        gets: ("aes256gcm16-prfsha256-modp2048", "aes256gcm16"),
+        quirks: &[RequiresPfs],
+        expected: ("aes256gcm16-prfsha256-modp2048", "aes256gcm16"),
     },
     Profile {
         name: "Cisco IOS-XE, with its smart defaults",
-        ours: LEGACY,
+        configured: LEGACY,
         ike: &["aes256-sha512-sha384-ecp256-modp2048-ecp521-modp1536"],
         esp: &["aes128-sha1"],
         init: "SA KE No V(Cisco Delete Reason) N(NATD_S_IP) N(NATD_D_IP)",
@@ -292,12 +293,12 @@ pub const PROFILES: &[Profile] = &[
                N(NON_FIRST_FRAG)",
         networks: EVERYTHING,
         rekeys: (55, 0),
-        habits: &[],
-        gets: ("aes256-sha384-ecp256", "aes128-sha1"),
+        quirks: &[],
+        expected: ("aes256-sha384-ecp256", "aes128-sha1"),
     },
     Profile {
         name: "FortiGate 7",
-        ours: MODERN,
+        configured: MODERN,
         ike: &[
             "aes128-sha256-modp2048-modp1536",
             "aes256-sha256-modp2048-modp1536",
@@ -318,7 +319,7 @@ pub const PROFILES: &[Profile] = &[
         auth: SITE_AUTH,
         networks: &["10.20.0.0/16"],
         rekeys: (0, 0),
-        habits: &[WantsSecrecy],
-        gets: ("aes256gcm16-prfsha384-modp2048", "aes256gcm16"),
+        quirks: &[RequiresPfs],
+        expected: ("aes256gcm16-prfsha384-modp2048", "aes256gcm16"),
     },
 ];

@@ -1,12 +1,12 @@
-//! Reads what others say as strongSwan writes it: proposals like `aes256-sha1-modp1024` in its configuration, messages like
-//! `IDi N(MOBIKE_SUP) CPRQ(ADDR DNS) SA TSi TSr` in its log.
+//! Parses strongSwan's notation: proposals such as `aes256-sha1-modp1024` from its configuration, and messages such as
+//! `IDi N(MOBIKE_SUP) CPRQ(ADDR DNS) SA TSi TSr` from its log.
 
 use crypto::cipher::Protection;
-use ipsec::client::Said;
+use ipsec::client::PayloadSlot;
 use ipsec::policy::{EspProposal, IkeProposal};
 use ipsec::wire::*;
 
-/// All but encryption: type and number.
+/// Type and ID of all transforms except encryption.
 const TRANSFORMS: &[(&str, TransformType, u16)] = &[
     ("sha1", TransformType::INTEG, 2),
     ("aesxcbc", TransformType::INTEG, 5),
@@ -35,7 +35,7 @@ const TRANSFORMS: &[(&str, TransformType, u16)] = &[
     ("esn", TransformType::SN, 1),
 ];
 
-/// As strongSwan shortens them.
+/// strongSwan's abbreviations.
 const NOTIFIES: &[(&str, NotifyType)] = &[
     ("INIT_CONTACT", NotifyType::INITIAL_CONTACT),
     ("SET_WINSIZE", NotifyType::SET_WINDOW_SIZE),
@@ -65,7 +65,7 @@ const ATTRIBUTES: &[(&str, u16)] = &[
     ("SRV6", 23457),
 ];
 
-/// Vendor IDs that have a name; others stand there in hex.
+/// Named vendor IDs. Others are written in hex.
 const VENDORS: &[(&str, &str)] = &[
     ("MS NT5 ISAKMPOAKLEY v9", "1e2b516905991c7d7c96fcbfb587e46100000009"),
     ("MS-Negotiation Discovery Capable", "fb1de3cdf341b7ea16b7e5be0855f120"),
@@ -73,8 +73,8 @@ const VENDORS: &[(&str, &str)] = &[
     ("Cisco Delete Reason", "434953434f2d44454c4554452d524541534f4e"),
 ];
 
-/// What certificates Windows says that it trusts: so many that its IKE_AUTH goes in fragments.
-const AUTHORITIES: usize = 40;
+/// The number of CAs in the CERTREQ of Windows, enough to fragment its IKE_AUTH.
+const CERTREQ_CAS: usize = 40;
 
 fn find<T: Copy>(table: &[(&str, T)], word: &str) -> T {
     table.iter().find(|(name, _)| *name == word).unwrap_or_else(|| panic!("{word:?}")).1
@@ -88,7 +88,7 @@ fn proposal(protocol: ProtocolId, number: u8, text: &str) -> Proposal {
     let mut transforms: Vec<Transform> = text.split('-').map(transform).collect();
     let has = |transforms: &[Transform], kind| transforms.iter().any(|it: &Transform| it.kind == kind);
     if protocol == ProtocolId::IKE && !has(&transforms, TransformType::PRF) {
-        // The hash of the integrity is the one of the PRF.
+        // Derive the PRF from the integrity algorithm's hash.
         let hashes = transforms.iter().filter(|it| it.kind == TransformType::INTEG).map(|it| match it.id {
             2 => 2,
             12.. => it.id - 7,
@@ -122,7 +122,7 @@ fn transform(word: &str) -> Transform {
     Transform { kind: TransformType::ENCR, id, attributes }
 }
 
-/// The suites in an offer that our client can do as well, in its order.
+/// Returns the suites of an offer that our client supports, in the offer's order.
 pub fn known_ike(offer: &[Proposal]) -> Vec<IkeProposal> {
     let suites = offer.iter().flat_map(|offer| {
         let prfs = offer.of(TransformType::PRF).filter_map(Transform::as_prf);
@@ -159,36 +159,36 @@ fn protections(offer: &Proposal) -> Vec<Protection> {
         .collect()
 }
 
-/// The payloads of a message in their order.
-pub fn message(text: &str) -> Vec<Said> {
+/// Parses the payloads of a message, in order.
+pub fn message(text: &str) -> Vec<PayloadSlot> {
     let mut depth = 0;
     let outside = |c: char| {
         depth += i32::from(c == '(') - i32::from(c == ')');
         c == ' ' && depth == 0
     };
-    text.split(outside).map(said).collect()
+    text.split(outside).map(parse_payload).collect()
 }
 
-fn said(word: &str) -> Said {
+fn parse_payload(word: &str) -> PayloadSlot {
     let (name, inside) = word.strip_suffix(')').and_then(|word| word.split_once('(')).unwrap_or((word, ""));
     match name {
-        "SA" => Said::Own(PayloadType::SA),
-        "KE" => Said::Own(PayloadType::KE),
-        "No" => Said::Own(PayloadType::NONCE),
-        "IDi" => Said::Own(PayloadType::IDi),
-        "IDr" => Said::Own(PayloadType::IDr),
-        "CERT" => Said::Own(PayloadType::CERT),
-        "AUTH" => Said::Own(PayloadType::AUTH),
-        "TSi" => Said::Own(PayloadType::TSi),
-        "TSr" => Said::Own(PayloadType::TSr),
-        "N" => Said::Notify(find(NOTIFIES, inside)),
-        "CERTREQ" => Said::Always(Payload::CertReq(CertReq {
+        "SA" => PayloadSlot::Own(PayloadType::SA),
+        "KE" => PayloadSlot::Own(PayloadType::KE),
+        "No" => PayloadSlot::Own(PayloadType::NONCE),
+        "IDi" => PayloadSlot::Own(PayloadType::IDi),
+        "IDr" => PayloadSlot::Own(PayloadType::IDr),
+        "CERT" => PayloadSlot::Own(PayloadType::CERT),
+        "AUTH" => PayloadSlot::Own(PayloadType::AUTH),
+        "TSi" => PayloadSlot::Own(PayloadType::TSi),
+        "TSr" => PayloadSlot::Own(PayloadType::TSr),
+        "N" => PayloadSlot::Notify(find(NOTIFIES, inside)),
+        "CERTREQ" => PayloadSlot::Always(Payload::CertReq(CertReq {
             encoding: CertEncoding::X509_SIGNATURE,
-            authorities: vec![7; 20 * AUTHORITIES],
+            ca_hashes: vec![7; 20 * CERTREQ_CAS],
         })),
         "V" => {
             let hex = VENDORS.iter().find(|(name, _)| *name == inside).map_or(inside, |(_, hex)| hex);
-            Said::Always(Payload::Vendor(Vendor(hex::decode(hex).unwrap())))
+            PayloadSlot::Always(Payload::Vendor(Vendor(hex::decode(hex).unwrap())))
         }
         "CPRQ" => {
             let attributes = inside.split(' ').flat_map(|word| {
@@ -196,7 +196,7 @@ fn said(word: &str) -> Said {
                 [high, low, 0, 0]
             });
             let body: Vec<u8> = [ConfigType::CFG_REQUEST.0, 0, 0, 0].into_iter().chain(attributes).collect();
-            Said::Always(Payload::Config(Config::parse(&body).unwrap()))
+            PayloadSlot::Always(Payload::Config(Config::parse(&body).unwrap()))
         }
         _ => panic!("{word:?}"),
     }

@@ -1,12 +1,12 @@
-//! One datagram between nodes:
+//! The format of a datagram between nodes:
 //!
 //! ```text
-//!   | session (8) | kind (1) | number (8) | text, encrypted | ICV (16) |
+//!   | session (8) | kind (1) | number (8) | ciphertext      | ICV (16) |
 //!   '--- authenticated -----'
 //! ```
 //!
-//! The number is the nonce, so it is authentic too. It is checked against the window before the frame is opened, and
-//! taken as seen only afterwards.
+//! The sequence number is the nonce, so it is authenticated too. It is checked against the replay window before the
+//! frame is opened, and recorded only afterwards.
 
 use std::ops::Range;
 
@@ -16,45 +16,45 @@ use ipsec::esp::replay::Window;
 use ipsec::types::EspSeq;
 use raft::state::NodeId;
 
-use super::Drop;
+use super::MeshDrop;
 
 const SESSION: usize = 8;
 const HEADER: usize = SESSION + 1;
 const NUMBER: usize = 8;
 
-/// Octets before and behind the text.
-pub const FRONT: usize = HEADER + NUMBER;
-pub const BACK: usize = OVERHEAD - FRONT;
+/// Octets before and after the payload.
+pub const HEADROOM: usize = HEADER + NUMBER;
+pub const TAILROOM: usize = OVERHEAD - HEADROOM;
 pub const OVERHEAD: usize = HEADER + SHARED_OVERHEAD;
 
-/// What a frame carries.
+/// The kind of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
     Probe,
     Answer,
-    /// How far children have received, for the standby.
-    Marks,
+    /// Replay checkpoints, for the standby.
+    Checkpoints,
     /// A packet for the owner of its segment: see `datapath::relay`.
     Packet,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 4] = [Kind::Probe, Kind::Answer, Kind::Marks, Kind::Packet];
+    pub const ALL: [Kind; 4] = [Kind::Probe, Kind::Answer, Kind::Checkpoints, Kind::Packet];
 
-    fn of(octet: u8) -> Option<Kind> {
+    fn from_octet(octet: u8) -> Option<Kind> {
         Kind::ALL.get(usize::from(octet)).copied()
     }
 }
 
-/// A session that we seal under.
+/// A session for sealing.
 #[derive(Debug)]
 pub struct Outgoing {
     pub(super) id: u64,
     key: SharedSealKey,
 }
 
-/// A stretch of the numbers of a session.
+/// A reserved range of a session's sequence numbers.
 #[derive(Debug)]
 pub struct Sealing<'a> {
     session: u64,
@@ -62,19 +62,19 @@ pub struct Sealing<'a> {
 }
 
 impl Outgoing {
-    /// To be made once for each session: a second one would use its numbers again.
+    /// Must be called only once per session, because a second instance would reuse nonces.
     pub(super) fn new(id: u64, secret: &Secret) -> Outgoing {
         Outgoing { id, key: SharedSealKey::new(secret) }
     }
 
-    /// The right to seal `count` frames: one atomic addition.
+    /// Reserves sequence numbers for `count` frames with one atomic addition.
     pub fn batch(&self, count: u32) -> Sealing<'_> {
         Sealing { session: self.id, batch: self.key.batch(count) }
     }
 }
 
 impl Sealing<'_> {
-    /// Seals in place. `frame` is `FRONT` octets, the text, `BACK` octets.
+    /// Seals in place. `frame` consists of `HEADROOM` octets, the payload, and `TAILROOM` octets.
     pub fn seal(&mut self, kind: Kind, frame: &mut [u8]) -> Result<(), SealError> {
         let header = frame.first_chunk_mut::<HEADER>().ok_or(SealError::Layout)?;
         header[..SESSION].copy_from_slice(&self.session.to_be_bytes());
@@ -83,7 +83,7 @@ impl Sealing<'_> {
     }
 }
 
-/// A session that we open.
+/// A session for opening.
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub from: NodeId,
@@ -96,20 +96,22 @@ impl Incoming {
         Incoming { from, key: OpenKey::shared(secret), window: Window::new(true) }
     }
 
-    /// Opens in place; the kind and where the text lies in `frame`.
-    pub fn open(&mut self, frame: &mut [u8]) -> Result<(Kind, Range<usize>), Drop> {
-        let number: [u8; NUMBER] =
-            frame.get(HEADER..FRONT).and_then(|octets| octets.try_into().ok()).ok_or(Drop::Malformed)?;
+    /// Opens `frame` in place, and returns its kind and the range of its payload.
+    pub fn open(&mut self, frame: &mut [u8]) -> Result<(Kind, Range<usize>), MeshDrop> {
+        let number: [u8; NUMBER] = frame
+            .get(HEADER..HEADROOM)
+            .and_then(|octets| octets.try_into().ok())
+            .ok_or(MeshDrop::Malformed)?;
         let number = EspSeq(u64::from_be_bytes(number));
-        let kind = Kind::of(frame[SESSION]).ok_or(Drop::Malformed)?;
-        self.window.check(number).map_err(|_| Drop::Replayed)?;
-        let len = self.key.open(None, frame, HEADER).map_err(|_| Drop::Integrity)?.len();
+        let kind = Kind::from_octet(frame[SESSION]).ok_or(MeshDrop::Malformed)?;
+        self.window.check(number).map_err(|_| MeshDrop::Replayed)?;
+        let len = self.key.open(None, frame, HEADER).map_err(|_| MeshDrop::Integrity)?.len();
         self.window.update(number);
-        Ok((kind, FRONT..FRONT + len))
+        Ok((kind, HEADROOM..HEADROOM + len))
     }
 }
 
-/// Under which session a frame is sealed, as it says.
+/// Returns the session ID in a frame's header, which is not yet authenticated.
 pub(super) fn session_of(frame: &[u8]) -> Option<u64> {
     frame.first_chunk::<SESSION>().map(|octets| u64::from_be_bytes(*octets))
 }
@@ -120,13 +122,13 @@ mod tests {
     use crate::golden;
 
     fn frame(text: &[u8]) -> Vec<u8> {
-        let mut frame = vec![0; FRONT + text.len() + BACK];
-        frame[FRONT..][..text.len()].copy_from_slice(text);
+        let mut frame = vec![0; HEADROOM + text.len() + TAILROOM];
+        frame[HEADROOM..][..text.len()].copy_from_slice(text);
         frame
     }
 
     #[test]
-    fn what_is_sealed_is_opened_once_and_unchanged() {
+    fn sealed_frame_opens_once_and_only_unmodified() {
         let secret = Secret::from([5; 32]);
         let (ours, mut theirs) = (Outgoing::new(9, &secret), Incoming::new(NodeId(2), &secret));
         let mut sealed = frame(b"inner packet");
@@ -135,24 +137,24 @@ mod tests {
         for octet in 0..sealed.len() {
             let mut damaged = sealed.clone();
             damaged[octet] ^= 0x80;
-            // The window is not touched by any of them.
+            // A damaged frame does not advance the window.
             assert!(theirs.open(&mut damaged).is_err(), "octet {octet}");
         }
         let mut first = sealed.clone();
         let (kind, text) = theirs.open(&mut first).unwrap();
         assert_eq!((kind, &first[text]), (Kind::Packet, &b"inner packet"[..]));
-        assert_eq!(theirs.open(&mut sealed), Err(Drop::Replayed));
+        assert_eq!(theirs.open(&mut sealed), Err(MeshDrop::Replayed));
     }
 
     #[test]
-    fn what_is_no_frame_is_refused() {
+    fn malformed_frames_are_rejected() {
         let mut incoming = Incoming::new(NodeId(2), &Secret::from([5; 32]));
         for len in 0..OVERHEAD {
             assert!(incoming.open(&mut vec![0; len]).is_err(), "{len}");
         }
         let mut strange = frame(b"");
         strange[SESSION] = Kind::ALL.len() as u8;
-        assert_eq!(incoming.open(&mut strange), Err(Drop::Malformed));
+        assert_eq!(incoming.open(&mut strange), Err(MeshDrop::Malformed));
         assert_eq!(session_of(&[0; 7]), None);
     }
 

@@ -1,24 +1,25 @@
-//! Datagrams between nodes: sealed, on the UDP port of `advertise`, for what must neither wait for TCP nor be repeated.
+//! Sealed datagrams between nodes, on the UDP port of `advertise`, for traffic that must not wait for TCP or be
+//! retransmitted.
 //!
 //! ```text
-//!   mesh thread   every probe_ms ── Pulse::probe ──> each peer        worker, actors ── Way::seal, Mesh::send ──> peer
-//!                 socket ─> open ─┬─ probe ──> Pulse::probed ─> answer, at once
-//!                                 ├─ answer ─> Pulse::answered
-//!                                 └─ others ─> the sink of their kind, in batches
+//!   mesh thread   every probe_ms ── heartbeat ──> each peer        worker, actors ── seal, Mesh::send ──> peer
+//!                 socket ─> open ─┬─ heartbeat ──> acknowledged immediately
+//!                                 ├─ ack ────────> heartbeat handler
+//!                                 └─ others ─────> the sink of their kind, in batches
 //! ```
 //!
-//! The keys are those of the links: what A sends to B is sealed under the session of the TLS connection that A dialled
-//! (`Keys`), so a datagram proves who sent it, and ends to be valid with the connection. What cannot be opened, or
-//! comes twice, is a counted drop.
+//! The keys come from the links (`KeySource`): A seals datagrams to B with the session of the TLS connection that A
+//! dialled. A datagram thus authenticates its sender, and becomes invalid when that connection closes. Datagrams that
+//! cannot be opened or are replayed are dropped and counted.
 //!
-//! One thread of its own, with nothing else to do: a probe that waits behind a flush or a packet batch is a false alarm.
+//! The mesh has a dedicated thread, because a heartbeat delayed by a flush or a packet batch causes a false suspicion.
 //!
-//! | file | its one idea |
+//! | file | contents |
 //! |---|---|
-//! | `frame` | the layout, sealing, opening, what comes twice |
-//! | `peers` | whom we know, and the way to each |
-//! | `thread` | the loop |
-//! | `relay` | packets of the workers, there and back |
+//! | `frame` | frame layout, sealing, opening and replay protection |
+//! | `peers` | the peers, with their addresses and sessions |
+//! | `thread` | the event loop |
+//! | `relay` | sending and receiving the workers' relayed packets |
 
 mod frame;
 mod peers;
@@ -28,9 +29,9 @@ mod thread;
 #[cfg(test)]
 mod tests;
 
-pub use frame::{BACK, FRONT, Kind, OVERHEAD, Outgoing, Sealing};
-pub use peers::{Keys, Session, Way};
-pub use thread::{Frame, Pulse, Rounds, Sink};
+pub use frame::{HEADROOM, Kind, OVERHEAD, Outgoing, Sealing, TAILROOM};
+pub use peers::{KeySource, PeerPath, Session};
+pub use thread::{Frame, HeartbeatHandler, MeshLoop, Sink};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -44,94 +45,100 @@ use raft::state::NodeId;
 use crate::io::{OpenError, Outside, Poller, UdpHandle, UdpSocket, Waker};
 use peers::Peer;
 
-/// Why a datagram of another node was not taken.
+/// The reason why a mesh datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
-pub enum Drop {
-    /// No frame: too short, or of a kind that we do not know.
+pub enum MeshDrop {
+    /// Too short, or of an unknown kind.
     Malformed,
-    /// Sealed under a session that we do not have: another cluster, or a connection that is gone.
+    /// Sealed with an unknown session: from another cluster or a closed connection.
     Session,
     Integrity,
     /// Received before, or too old.
     Replayed,
-    /// Nobody here wants this kind.
+    /// No sink is registered for its kind.
     Unwanted,
-    /// No session to that node, or no number left in it.
-    NoWay,
+    /// There is no session to the node, or its sequence numbers are exhausted.
+    NoPath,
 }
 
-impl Drop {
-    pub const ALL: [Drop; 6] =
-        [Drop::Malformed, Drop::Session, Drop::Integrity, Drop::Replayed, Drop::Unwanted, Drop::NoWay];
+impl MeshDrop {
+    pub const ALL: [MeshDrop; 6] = [
+        MeshDrop::Malformed,
+        MeshDrop::Session,
+        MeshDrop::Integrity,
+        MeshDrop::Replayed,
+        MeshDrop::Unwanted,
+        MeshDrop::NoPath,
+    ];
 
     pub fn label(self) -> &'static str {
         match self {
-            Drop::Malformed => "mesh_malformed",
-            Drop::Session => "mesh_session",
-            Drop::Integrity => "mesh_integrity",
-            Drop::Replayed => "mesh_replayed",
-            Drop::Unwanted => "mesh_unwanted",
-            Drop::NoWay => "mesh_no_way",
+            MeshDrop::Malformed => "mesh_malformed",
+            MeshDrop::Session => "mesh_session",
+            MeshDrop::Integrity => "mesh_integrity",
+            MeshDrop::Replayed => "mesh_replayed",
+            MeshDrop::Unwanted => "mesh_unwanted",
+            MeshDrop::NoPath => "mesh_no_way",
         }
     }
 }
 
-/// The datagrams of this node. Clones are one; when the last goes, the thread ends.
+/// A handle to this node's mesh. The thread exits when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Mesh(Arc<Handle>);
+pub struct Mesh(Arc<MeshHandle>);
 
 #[derive(Debug)]
-struct Handle {
-    shared: Arc<Shared>,
+struct MeshHandle {
+    shared: Arc<MeshState>,
     waker: Waker,
 }
 
-/// What the thread and the handles share.
-struct Shared {
+/// The state shared between the thread and the handles.
+struct MeshState {
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
     sinks: [Mutex<Option<Box<dyn Sink>>>; Kind::ALL.len()],
-    dropped: [AtomicU64; Drop::ALL.len()],
-    post: Arc<dyn Post>,
+    dropped: [AtomicU64; MeshDrop::ALL.len()],
+    sender: Arc<dyn MeshSender>,
     detour: ArcSwap<Detour>,
     stop: AtomicBool,
 }
 
-/// Around ways that are broken, for packets: by a node that hears those whom we do not hear.
+/// A detour for relayed packets: peers that this node does not hear are reached through another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Detour {
-    pub unheard: BTreeSet<NodeId>,
-    pub by: Option<NodeId>,
+    pub unreachable: BTreeSet<NodeId>,
+    pub via: Option<NodeId>,
 }
 
 impl Detour {
-    /// Whom to send what is for `to`. That node passes it on, since it does not serve it itself.
-    fn toward(&self, to: NodeId) -> NodeId {
-        self.by.filter(|_| self.unheard.contains(&to)).unwrap_or(to)
+    /// Returns the next hop for `to`. An intermediate node relays the packet, since it does not serve the segment.
+    fn next_hop(&self, to: NodeId) -> NodeId {
+        self.via.filter(|_| self.unreachable.contains(&to)).unwrap_or(to)
     }
 }
 
-/// What the thread sends with, to be opened before the rest of the node starts, and who does its rounds.
-pub struct Port {
+/// The mesh's socket, opened before the rest of the node starts, and the spawner of its event loop.
+pub struct MeshPort {
     local: SocketAddr,
     socket: Box<dyn Outside>,
-    post: Arc<dyn Post>,
-    employ: Employ,
+    sender: Arc<dyn MeshSender>,
+    spawn: Spawner,
 }
 
-/// Takes the rounds over: by a thread, or by who simulates one.
-pub type Employ = Box<dyn FnOnce(Rounds, Poller) -> io::Result<()> + Send + Sync>;
+/// Starts the mesh's event loop, on a thread or in the simulator.
+pub type Spawner = Box<dyn FnOnce(MeshLoop, Poller) -> io::Result<()> + Send + Sync>;
 
-/// Sends from the address and port of the mesh's socket, from any thread.
-pub trait Post: Send + Sync {
-    /// Sends one datagram, at once or not at all.
+/// Sends from the mesh's address and port, on any thread.
+pub trait MeshSender: Send + Sync {
+    /// Sends one datagram without blocking.
     fn send(&self, to: SocketAddr, frame: &[u8]) -> io::Result<()>;
 
-    /// The same socket for a thread that sends batches.
+    /// Returns a handle to the same socket for sending batches.
     fn sender(&self) -> io::Result<Box<dyn Outside>>;
 }
 
-impl Post for UdpHandle {
+impl MeshSender for UdpHandle {
     fn send(&self, to: SocketAddr, frame: &[u8]) -> io::Result<()> {
         UdpHandle::send(self, to, frame)
     }
@@ -141,22 +148,27 @@ impl Post for UdpHandle {
     }
 }
 
-impl Port {
-    /// A socket, and a thread of its own for the rounds.
-    pub fn open(advertise: SocketAddr) -> Result<Port, OpenError> {
+impl MeshPort {
+    /// Opens a UDP socket, with a spawner that starts a dedicated thread.
+    pub fn open(advertise: SocketAddr) -> Result<MeshPort, OpenError> {
         let socket = UdpSocket::open(advertise)?;
-        let failed = |source| OpenError { doing: "use the socket".into(), source, help: "" };
-        let (local, post) = (socket.local().map_err(failed)?, socket.handle().map_err(failed)?);
-        let employ: Employ = Box::new(|rounds, poller| {
+        let failed = |source| OpenError { operation: "use the socket".into(), source, help: "" };
+        let (local, sender) = (socket.local().map_err(failed)?, socket.handle().map_err(failed)?);
+        let spawn: Spawner = Box::new(|rounds, poller| {
             let thread = std::thread::Builder::new().name("mesh".into());
             thread.spawn(move || rounds.run(&poller)).map(drop)
         });
-        Ok(Port { local, socket: Box::new(socket), post: Arc::new(post), employ })
+        Ok(MeshPort { local, socket: Box::new(socket), sender: Arc::new(sender), spawn })
     }
 
-    /// On another network than the machine's.
-    pub fn on(local: SocketAddr, socket: Box<dyn Outside>, post: Arc<dyn Post>, employ: Employ) -> Port {
-        Port { local, socket, post, employ }
+    /// Creates a port on a substitute network, such as the simulator's.
+    pub fn from_parts(
+        local: SocketAddr,
+        socket: Box<dyn Outside>,
+        sender: Arc<dyn MeshSender>,
+        spawn: Spawner,
+    ) -> MeshPort {
+        MeshPort { local, socket, sender, spawn }
     }
 
     pub fn local(&self) -> SocketAddr {
@@ -164,56 +176,61 @@ impl Port {
     }
 }
 
-impl fmt::Debug for Port {
+impl fmt::Debug for MeshPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Port({})", self.local)
+        write!(f, "MeshPort({})", self.local)
     }
 }
 
 impl Mesh {
-    /// Starts the rounds. `probe_ms`: how often each peer is probed.
-    pub fn start(port: Port, keys: Arc<dyn Keys>, pulse: Box<dyn Pulse>, probe_ms: u64) -> io::Result<Mesh> {
+    /// Starts the event loop, which sends each peer a heartbeat every `probe_ms`.
+    pub fn start(
+        port: MeshPort,
+        keys: Arc<dyn KeySource>,
+        heartbeat: Box<dyn HeartbeatHandler>,
+        probe_ms: u64,
+    ) -> io::Result<Mesh> {
         let poller = Poller::new()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(MeshState {
             peers: ArcSwap::default(),
             sinks: [const { Mutex::new(None) }; Kind::ALL.len()],
-            dropped: [const { AtomicU64::new(0) }; Drop::ALL.len()],
-            post: port.post,
+            dropped: [const { AtomicU64::new(0) }; MeshDrop::ALL.len()],
+            sender: port.sender,
             detour: ArcSwap::default(),
             stop: AtomicBool::new(false),
         });
-        let mesh = Mesh(Arc::new(Handle { shared: shared.clone(), waker: poller.waker() }));
-        (port.employ)(Rounds::new(port.socket, shared, keys, pulse, probe_ms), poller)?;
+        let mesh = Mesh(Arc::new(MeshHandle { shared: shared.clone(), waker: poller.waker() }));
+        (port.spawn)(MeshLoop::new(port.socket, shared, keys, heartbeat, probe_ms), poller)?;
         Ok(mesh)
     }
 
-    /// The sessions and addresses may have changed: look now, not at the next probe.
-    pub fn look(&self) {
+    /// Reloads the sessions and addresses now, instead of at the next heartbeat.
+    pub fn refresh(&self) {
         self.0.waker.wake();
     }
 
-    /// Sends one datagram, at once or not at all. False: there is no way to that node now.
+    /// Sends one datagram without blocking. Returns false if the node is currently unreachable.
     pub fn send(&self, to: NodeId, kind: Kind, octets: &[u8]) -> bool {
-        let sent = self.way(to).is_some_and(|way| {
+        let sent = self.path(to).is_some_and(|path| {
             let mut frame = vec![0; octets.len() + OVERHEAD];
-            frame[FRONT..][..octets.len()].copy_from_slice(octets);
-            way.session.batch(1).seal(kind, &mut frame).is_ok()
-                && self.0.shared.post.send(way.address, &frame).is_ok()
+            frame[HEADROOM..][..octets.len()].copy_from_slice(octets);
+            path.session.batch(1).seal(kind, &mut frame).is_ok()
+                && self.0.shared.sender.send(path.address, &frame).is_ok()
         });
         if !sent {
-            self.0.shared.count(Drop::NoWay, 1);
+            self.0.shared.count(MeshDrop::NoPath, 1);
         }
         sent
     }
 
-    /// For who seals many and sends them himself, through a socket of `outside`.
-    pub fn way(&self, to: NodeId) -> Option<Way> {
-        self.0.shared.peers.load().get(&to)?.way()
+    /// Returns the path to a node, for callers that seal batches and send them through `outside`.
+    pub fn path(&self, to: NodeId) -> Option<PeerPath> {
+        self.0.shared.peers.load().get(&to)?.path()
     }
 
-    /// The way for packets to that node: straight, or by another.
-    pub fn way_or_detour(&self, to: NodeId) -> Option<Way> {
-        self.way(self.0.shared.detour.load().toward(to)).or_else(|| self.way(to))
+    /// Returns the path for packets to a node, either direct or by the detour.
+    pub fn path_or_detour(&self, to: NodeId) -> Option<PeerPath> {
+        self.path(self.0.shared.detour.load().next_hop(to)).or_else(|| self.path(to))
     }
 
     pub fn set_detour(&self, detour: Detour) {
@@ -222,43 +239,43 @@ impl Mesh {
         }
     }
 
-    /// Another handle of the socket, for a thread that sends batches. Only `send` is of use: what comes in is the mesh
-    /// thread's.
+    /// Returns a handle to the socket for sending batches. It must not be read, because the mesh thread receives all
+    /// input.
     pub fn outside(&self) -> io::Result<Box<dyn Outside>> {
-        self.0.shared.post.sender()
+        self.0.shared.sender.sender()
     }
 
-    /// What is to be done with the frames of a kind, instead of what was before. Called in the mesh thread: to be quick.
-    pub fn on(&self, kind: Kind, sink: impl Sink + 'static) {
+    /// Sets the sink for frames of one kind, replacing any previous one. It runs on the mesh thread and must be fast.
+    pub fn set_sink(&self, kind: Kind, sink: impl Sink + 'static) {
         *self.0.shared.sinks[kind as usize].lock().unwrap_or_else(PoisonError::into_inner) =
             Some(Box::new(sink));
     }
 
-    /// Drops so far, by reason.
+    /// Returns the drop counters by reason.
     pub fn drops(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        Drop::ALL.into_iter().map(|reason| (reason.label(), self.0.shared.dropped(reason)))
+        MeshDrop::ALL.into_iter().map(|reason| (reason.label(), self.0.shared.dropped(reason)))
     }
 }
 
-impl Shared {
-    fn count(&self, reason: Drop, number: u64) {
+impl MeshState {
+    fn count(&self, reason: MeshDrop, number: u64) {
         self.dropped[reason as usize].fetch_add(number, Ordering::Relaxed);
     }
 
-    fn dropped(&self, reason: Drop) -> u64 {
+    fn dropped(&self, reason: MeshDrop) -> u64 {
         self.dropped[reason as usize].load(Ordering::Relaxed)
     }
 }
 
-impl std::ops::Drop for Handle {
+impl std::ops::Drop for MeshHandle {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.waker.wake();
     }
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for MeshState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared").field("peers", &self.peers.load()).finish_non_exhaustive()
+        f.debug_struct("MeshState").field("peers", &self.peers.load()).finish_non_exhaustive()
     }
 }

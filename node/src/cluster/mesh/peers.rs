@@ -1,4 +1,4 @@
-//! Whom this node exchanges datagrams with, and the way to each: an address, and a session to seal under.
+//! The mesh's peers, each with its address and its session for sealing.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,31 +9,31 @@ use raft::state::NodeId;
 
 use super::frame::Outgoing;
 
-/// What both ends of a connection between nodes know: made from its TLS session, for one direction.
+/// A key for one direction between two nodes, derived from their TLS connection.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Public: stands in each frame.
+    /// The public identifier, sent in each frame.
     pub id: u64,
-    /// The other end.
+    /// The peer.
     pub node: NodeId,
     pub secret: Secret,
 }
 
-/// Where addresses and sessions come from: the replicated members, and the links.
-pub trait Keys: Send + Sync {
-    /// The other members and where they are reached.
+/// The source of addresses and sessions: the replicated membership and the links.
+pub trait KeySource: Send + Sync {
+    /// Returns the other members and their addresses.
     fn peers(&self) -> Vec<(NodeId, SocketAddr)>;
 
-    /// The session of the connection that we dialled: to seal under.
-    fn to(&self, node: NodeId) -> Option<Session>;
+    /// Returns the session of the connection that this node dialled, for sealing.
+    fn outgoing(&self, node: NodeId) -> Option<Session>;
 
-    /// A session of a connection that we accepted: to open.
-    fn from(&self, id: u64) -> Option<Session>;
+    /// Returns the session of a connection that this node accepted, for opening.
+    fn incoming(&self, id: u64) -> Option<Session>;
 }
 
-/// How to reach a node now.
+/// The current address and session for sending to a node.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct PeerPath {
     pub address: SocketAddr,
     pub session: Arc<Outgoing>,
 }
@@ -45,21 +45,21 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// As before, where it was known: its session goes on with its numbers.
+    /// Creates a peer that keeps the session, and so the sequence numbers, of `before`.
     pub fn new(address: SocketAddr, before: Option<&Peer>) -> Peer {
         Peer { address, session: ArcSwapOption::new(before.and_then(|peer| peer.session.load_full())) }
     }
 
-    /// Takes up the session of a new connection. The one at hand is kept while there is none: the other end drops what
-    /// it cannot open.
-    pub fn follow(&self, session: Option<Session>) {
+    /// Adopts the session of a new connection. Without one, the current session is kept: the peer drops what it cannot
+    /// open.
+    pub fn update_session(&self, session: Option<Session>) {
         let known = self.session.load().as_ref().map(|session| session.id);
         if let Some(session) = session.filter(|session| Some(session.id) != known) {
             self.session.store(Some(Arc::new(Outgoing::new(session.id, &session.secret))));
         }
     }
 
-    pub fn way(&self) -> Option<Way> {
-        Some(Way { address: self.address, session: self.session.load_full()? })
+    pub fn path(&self) -> Option<PeerPath> {
+        Some(PeerPath { address: self.address, session: self.session.load_full()? })
     }
 }

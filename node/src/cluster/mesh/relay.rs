@@ -1,60 +1,60 @@
-//! Packets that workers pass on to other nodes: sealed in the worker's own thread, sent through the mesh's socket, and
-//! on the other side put into the queue of the worker that serves them.
+//! Carries relayed packets: seals them on the worker's thread, sends them through the mesh's socket, and at the
+//! receiver queues them for the worker that serves their segment.
 
 use std::io;
 use std::net::SocketAddr;
 
 use raft::state::NodeId;
 
-use super::{BACK, FRONT, Frame, Kind, Mesh, Way};
-use crate::datapath::relay::{Link, Seal};
-use crate::datapath::{Handle, Order};
+use super::{Frame, HEADROOM, Kind, Mesh, PeerPath, TAILROOM};
+use crate::datapath::relay::{RelayLink, Seal};
+use crate::datapath::{DatapathHandle, WorkerCommand};
 
 impl Mesh {
-    /// Gives the workers their way to other nodes, and to other nodes the way to the workers.
-    pub async fn serve_workers(&self, workers: &Handle) -> io::Result<()> {
+    /// Gives each worker a relay link, and passes received packet frames to the workers.
+    pub async fn connect_workers(&self, workers: &DatapathHandle) -> io::Result<()> {
         if let Some(mut inlet) = workers.inlet() {
-            self.on(Kind::Packet, move |frames: &[Frame], arena: &mut [u8]| {
+            self.set_sink(Kind::Packet, move |frames: &[Frame], arena: &mut [u8]| {
                 frames.iter().for_each(|frame| inlet.push(&arena[frame.text.clone()]));
                 inlet.flush();
             });
         }
-        let links: io::Result<Vec<Link>> = (0..workers.count())
+        let links: io::Result<Vec<RelayLink>> = (0..workers.worker_count())
             .map(|_| {
-                let seal = Box::new(Ways { mesh: self.clone(), known: Vec::new() });
-                Ok(Link { seal, outside: self.outside()? })
+                let seal = Box::new(RelaySealer { mesh: self.clone(), paths: Vec::new() });
+                Ok(RelayLink { seal, outside: self.outside()? })
             })
             .collect();
         let mut links = links?.into_iter();
         workers
-            .tell_each(|_| links.next().map(Order::Link).into_iter().collect())
+            .send_each(|_| links.next().map(WorkerCommand::Link).into_iter().collect())
             .await
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
-/// The ways to other nodes that one worker uses, looked up once for each batch.
-struct Ways {
+/// One worker's sealer, which looks up each node's path once per batch.
+struct RelaySealer {
     mesh: Mesh,
-    known: Vec<(NodeId, Way)>,
+    paths: Vec<(NodeId, PeerPath)>,
 }
 
-impl Seal for Ways {
+impl Seal for RelaySealer {
     fn room(&self) -> (usize, usize) {
-        (FRONT, BACK)
+        (HEADROOM, TAILROOM)
     }
 
     fn seal(&mut self, to: NodeId, frame: &mut [u8]) -> Option<SocketAddr> {
-        if !self.known.iter().any(|(node, _)| *node == to) {
-            self.known.push((to, self.mesh.way_or_detour(to)?));
+        if !self.paths.iter().any(|(node, _)| *node == to) {
+            self.paths.push((to, self.mesh.path_or_detour(to)?));
         }
-        let (_, way) = self.known.iter().find(|(node, _)| *node == to)?;
-        // Numbers are shared with other threads; one at a time, since a batch that is not used up is a gap.
-        way.session.batch(1).seal(Kind::Packet, frame).ok()?;
-        Some(way.address)
+        let (_, path) = self.paths.iter().find(|(node, _)| *node == to)?;
+        // Other threads share the sequence numbers. Reserve one at a time, because unused ones would leave a gap.
+        path.session.batch(1).seal(Kind::Packet, frame).ok()?;
+        Some(path.address)
     }
 
     fn flushed(&mut self) {
-        self.known.clear();
+        self.paths.clear();
     }
 }

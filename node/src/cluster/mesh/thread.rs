@@ -1,6 +1,6 @@
-//! The loop of the mesh thread: what came in first, then what is due, then wait.
+//! The mesh thread's loop: receive, run timers, wait.
 //!
-//! In this order, so that after a pause of our own the others are heard before anybody is found silent.
+//! Receiving comes first so that, after a local pause, queued frames are processed before any peer is declared silent.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -12,63 +12,63 @@ use std::sync::{Arc, PoisonError};
 use ipsec::types::Millis;
 use raft::state::NodeId;
 
-use super::frame::{BACK, FRONT, Incoming, Kind, session_of};
-use super::peers::{Keys, Peer};
-use super::{Drop, Shared};
+use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
+use super::peers::{KeySource, Peer};
+use super::{MeshDrop, MeshState};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::{Outside, Poller, RecvBatch, Route, SendBatch};
 
 /// DSCP CS6, "internetwork control" (RFC 4594, 3.1).
 const PROBE_TOS: u8 = 0xc0;
 
-/// The socket's token.
+/// The socket's poller token.
 const SOCKET: u32 = 0;
 
-/// What probes and answers mean: leases, and who lives.
-pub trait Pulse: Send {
-    /// Before the probes of this round: `peers` are those that there are.
-    fn round(&mut self, now: Millis, peers: &[NodeId]);
+/// Handles heartbeat probes and their responses, which drive leases and failure detection.
+pub trait HeartbeatHandler: Send {
+    /// Starts a probe round. `peers` lists the current peers.
+    fn start_round(&mut self, now: Millis, peers: &[NodeId]);
 
-    /// What to ask `to` now.
+    /// Returns the probe to send to `to`.
     fn probe(&mut self, to: NodeId, now: Millis) -> Vec<u8>;
 
-    /// The answer to a probe; `None` when it makes no sense.
-    fn probed(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>>;
+    /// Returns the response to a probe, or `None` if the probe is malformed.
+    fn on_probe(&mut self, from: NodeId, probe: &[u8], now: Millis) -> Option<Vec<u8>>;
 
-    fn answered(&mut self, from: NodeId, answer: &[u8], now: Millis);
+    fn on_response(&mut self, from: NodeId, answer: &[u8], now: Millis);
 
-    /// Any valid frame of that node came.
-    fn heard(&mut self, from: NodeId, now: Millis);
+    /// Records that a valid frame of any kind arrived from `from`.
+    fn on_frame(&mut self, from: NodeId, now: Millis);
 
-    /// After all that has come in. When to be called again at the latest.
-    fn due(&mut self, now: Millis) -> Option<Millis>;
+    /// Runs timers after all input is processed. Returns the deadline for the next call.
+    fn on_timer(&mut self, now: Millis) -> Option<Millis>;
 }
 
 /// One frame of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub from: NodeId,
-    /// Where its text lies in the arena.
+    /// The position of the plaintext in the arena.
     pub text: Range<usize>,
 }
 
-/// Takes the frames of one kind, all that one wait brought together.
+/// Consumes received frames of one kind, one batch at a time.
 pub trait Sink: Send {
-    fn take(&mut self, frames: &[Frame], arena: &mut [u8]);
+    fn consume(&mut self, frames: &[Frame], arena: &mut [u8]);
 }
 
 impl<F: FnMut(&[Frame], &mut [u8]) + Send> Sink for F {
-    fn take(&mut self, frames: &[Frame], arena: &mut [u8]) {
+    fn consume(&mut self, frames: &[Frame], arena: &mut [u8]) {
         self(frames, arena);
     }
 }
 
-/// What the thread does, without the waiting.
-pub struct Rounds {
+/// The mesh thread's state and logic, separate from its blocking wait.
+pub struct MeshLoop {
     socket: Box<dyn Outside>,
-    shared: Arc<Shared>,
-    keys: Arc<dyn Keys>,
-    pulse: Box<dyn Pulse>,
+    shared: Arc<MeshState>,
+    keys: Arc<dyn KeySource>,
+    heartbeat: Box<dyn HeartbeatHandler>,
     probe_ms: u64,
     received: RecvBatch,
     sending: SendBatch,
@@ -77,19 +77,19 @@ pub struct Rounds {
     next_round: Millis,
 }
 
-impl Rounds {
+impl MeshLoop {
     pub(super) fn new(
         socket: Box<dyn Outside>,
-        shared: Arc<Shared>,
-        keys: Arc<dyn Keys>,
-        pulse: Box<dyn Pulse>,
+        shared: Arc<MeshState>,
+        keys: Arc<dyn KeySource>,
+        heartbeat: Box<dyn HeartbeatHandler>,
         probe_ms: u64,
-    ) -> Rounds {
-        Rounds {
+    ) -> MeshLoop {
+        MeshLoop {
             socket,
             shared,
             keys,
-            pulse,
+            heartbeat,
             probe_ms,
             received: RecvBatch::new(),
             sending: SendBatch::new(),
@@ -99,15 +99,16 @@ impl Rounds {
         }
     }
 
-    /// Until the last handle is gone. A socket that fails is the end of the process: it would live on and serve nobody.
+    /// Runs until the last handle is dropped. A socket error exits the process, which could otherwise stay up without
+    /// serving.
     pub(super) fn run(mut self, poller: &Poller) {
-        if let Err(error) = self.wait_and_turn(poller) {
-            tracing::error!(%error, "no more datagrams from other nodes");
+        if let Err(error) = self.poll_loop(poller) {
+            tracing::error!(%error, "cannot receive datagrams from other nodes");
             std::process::exit(crate::error::Exit::Failed.code().into());
         }
     }
 
-    fn wait_and_turn(&mut self, poller: &Poller) -> io::Result<()> {
+    fn poll_loop(&mut self, poller: &Poller) -> io::Result<()> {
         if let Some(fd) = self.socket.fd() {
             poller.add(fd, SOCKET)?;
         }
@@ -115,31 +116,32 @@ impl Rounds {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let ready = poller.wait(Some(wait))?;
             if ready.woken {
-                self.look();
+                self.refresh_peers();
             }
-            wait = self.turn()?;
+            wait = self.run_once()?;
         }
         Ok(())
     }
 
-    /// Takes what came in and does what is due. The next turn: when something comes, after so many milliseconds at most.
-    pub fn turn(&mut self) -> io::Result<u32> {
+    /// Processes received datagrams and expired timers. Returns the longest time to wait for input before the next
+    /// call, in milliseconds.
+    pub fn run_once(&mut self) -> io::Result<u32> {
         while self.socket.receive(&mut self.received)? > 0 {
-            self.take();
+            self.process_received();
         }
         let now = SystemClock.now();
         if now >= self.next_round {
             self.probe(now);
-            // A round that is late is not made up for.
+            // Missed rounds are skipped.
             self.next_round = Millis(self.next_round.0 + self.probe_ms).max(now);
         }
         let now = SystemClock.now();
-        let due = self.pulse.due(now).map_or(self.next_round, |due| due.min(self.next_round));
+        let due = self.heartbeat.on_timer(now).map_or(self.next_round, |due| due.min(self.next_round));
         Ok(due.since(now).min(self.probe_ms) as u32)
     }
 
-    /// Takes up new members, addresses and sessions, and forgets sessions whose connection is gone.
-    fn look(&mut self) {
+    /// Picks up new members, addresses and sessions, and drops sessions whose connection has closed.
+    fn refresh_peers(&mut self) {
         let known = self.shared.peers.load_full();
         let peers: BTreeMap<NodeId, Arc<Peer>> = self
             .keys
@@ -150,29 +152,29 @@ impl Rounds {
                     Some(peer) if peer.address == address => peer.clone(),
                     before => Arc::new(Peer::new(address, before.map(Arc::as_ref))),
                 };
-                peer.follow(self.keys.to(node));
+                peer.update_session(self.keys.outgoing(node));
                 (node, peer)
             })
             .collect();
-        // A connection that is gone does not come back: what was received on it is forgotten with its window.
-        self.incoming.retain(|&id, _| self.keys.from(id).is_some());
+        // A closed connection's session is never reused, so its replay window can be dropped.
+        self.incoming.retain(|&id, _| self.keys.incoming(id).is_some());
         self.shared.peers.store(Arc::new(peers));
     }
 
     fn probe(&mut self, now: Millis) {
-        self.look();
+        self.refresh_peers();
         let peers = self.shared.peers.load_full();
         let nodes: Vec<NodeId> = peers.keys().copied().collect();
-        self.pulse.round(now, &nodes);
+        self.heartbeat.start_round(now, &nodes);
         for (&node, peer) in peers.iter() {
-            let probe = self.pulse.probe(node, now);
+            let probe = self.heartbeat.probe(node, now);
             self.seal(node, peer, Kind::Probe, &probe);
         }
         self.socket.send(&mut self.sending);
     }
 
-    /// Opens what was received, answers probes and hands over the rest.
-    fn take(&mut self) {
+    /// Opens received frames, responds to probes and dispatches the other frames.
+    fn process_received(&mut self) {
         let peers = self.shared.peers.load_full();
         let now = SystemClock.now();
         let (datagrams, arena) = self.received.parts();
@@ -188,13 +190,13 @@ impl Rounds {
                 }
             };
             let text = range.start + text.start..range.start + text.end;
-            self.pulse.heard(from, now);
+            self.heartbeat.on_frame(from, now);
             match kind {
-                Kind::Probe => match self.pulse.probed(from, &arena[text], now) {
+                Kind::Probe => match self.heartbeat.on_probe(from, &arena[text], now) {
                     Some(answer) => answers.push((from, answer)),
-                    None => self.shared.count(Drop::Malformed, 1),
+                    None => self.shared.count(MeshDrop::Malformed, 1),
                 },
-                Kind::Answer => self.pulse.answered(from, &arena[text], now),
+                Kind::Answer => self.heartbeat.on_response(from, &arena[text], now),
                 _ => self.frames[kind as usize].push(Frame { from, text }),
             }
         }
@@ -204,57 +206,57 @@ impl Rounds {
             }
         }
         self.socket.send(&mut self.sending);
-        self.hand_over();
+        self.dispatch();
     }
 
-    fn hand_over(&mut self) {
+    fn dispatch(&mut self) {
         for (frames, sink) in self.frames.iter_mut().zip(&self.shared.sinks) {
             if frames.is_empty() {
                 continue;
             }
             match &mut *sink.lock().unwrap_or_else(PoisonError::into_inner) {
-                Some(sink) => sink.take(frames, self.received.arena()),
-                None => self.shared.count(Drop::Unwanted, frames.len() as u64),
+                Some(sink) => sink.consume(frames, self.received.arena()),
+                None => self.shared.count(MeshDrop::Unwanted, frames.len() as u64),
             }
             frames.clear();
         }
     }
 
     fn seal(&mut self, to: NodeId, peer: &Peer, kind: Kind, text: &[u8]) {
-        let Some(way) = peer.way() else { return self.shared.count(Drop::NoWay, 1) };
-        let len = FRONT + text.len() + BACK;
+        let Some(path) = peer.path() else { return self.shared.count(MeshDrop::NoPath, 1) };
+        let len = HEADROOM + text.len() + TAILROOM;
         if self.sending.slot(len).is_none() {
             self.socket.send(&mut self.sending);
         }
-        let Some(slot) = self.sending.slot(len) else { return self.shared.count(Drop::NoWay, 1) };
-        slot[FRONT..][..text.len()].copy_from_slice(text);
-        match way.session.batch(1).seal(kind, &mut slot[..len]) {
-            Ok(()) => self.sending.commit(Route { peer: way.address, tos: PROBE_TOS }, len),
+        let Some(slot) = self.sending.slot(len) else { return self.shared.count(MeshDrop::NoPath, 1) };
+        slot[HEADROOM..][..text.len()].copy_from_slice(text);
+        match path.session.batch(1).seal(kind, &mut slot[..len]) {
+            Ok(()) => self.sending.commit(Route { peer: path.address, tos: PROBE_TOS }, len),
             Err(error) => {
-                tracing::debug!(%to, %error, "a session is used up");
-                self.shared.count(Drop::NoWay, 1);
+                tracing::debug!(%to, %error, "mesh session exhausted");
+                self.shared.count(MeshDrop::NoPath, 1);
             }
         }
     }
 }
 
-impl std::fmt::Debug for Rounds {
+impl std::fmt::Debug for MeshLoop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Rounds(every {} ms)", self.probe_ms)
+        write!(f, "MeshLoop(every {} ms)", self.probe_ms)
     }
 }
 
-/// Opens a frame under the session that it names; a session seen for the first time is asked for.
+/// Opens a frame with the session that it names. An unknown session is looked up in `keys`.
 fn open(
     incoming: &mut HashMap<u64, Incoming>,
-    keys: &dyn Keys,
+    keys: &dyn KeySource,
     frame: &mut [u8],
-) -> Result<(NodeId, Kind, Range<usize>), Drop> {
-    let id = session_of(frame).ok_or(Drop::Malformed)?;
+) -> Result<(NodeId, Kind, Range<usize>), MeshDrop> {
+    let id = session_of(frame).ok_or(MeshDrop::Malformed)?;
     let session = match incoming.entry(id) {
         Entry::Occupied(known) => known.into_mut(),
         Entry::Vacant(unknown) => {
-            let session = keys.from(id).ok_or(Drop::Session)?;
+            let session = keys.incoming(id).ok_or(MeshDrop::Session)?;
             unknown.insert(Incoming::new(session.node, &session.secret))
         }
     };

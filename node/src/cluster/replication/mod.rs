@@ -1,10 +1,12 @@
 //! Decides which members replicate the log, and so which voters count as spare.
 //!
-//! Answering a request proves only that a process runs. The monitor gives each member a target, the head of the log at
+//! Responding to a request proves only that a process runs. The monitor gives each member a target, the head of the log
+//! at
 //! one moment, and replaces it when the member reaches it. A member that misses its target for `Timing::lag_max` lags.
 //! Lag is measured in time, not in entries, so the result does not depend on the commit rate.
 //!
-//! Every node runs its own monitor on the figures that it gathers. The result affects reports and the safety checks of
+//! Every node runs its own monitor on the statistics that it gathers. The result affects reports and the safety checks
+//! of
 //! `leave`, `drain` and `members remove`; Raft does not use it.
 
 use std::collections::BTreeMap;
@@ -21,7 +23,7 @@ use crate::api::SnapshotProgress;
 use crate::cluster::stats::Figures;
 use crate::config::units::grouped;
 
-/// Why a member that answers does not count as a replica.
+/// The reason why a responsive member does not count as a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lag {
     Snapshot(SnapshotProgress),
@@ -29,11 +31,11 @@ pub enum Lag {
     Behind(u64),
     /// Its log may lack entries that it has acknowledged, which restricts its vote.
     Unverified,
-    /// Its actors do not run yet.
+    /// Its actors are not running yet.
     Starting,
 }
 
-/// What a node reports about its replica. Older nodes do not send it.
+/// A node's report on its replica. Older nodes do not send it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReplicaFigures {
     #[prost(bool, tag = "1")]
@@ -102,21 +104,21 @@ impl ReplicaFigures {
 }
 
 impl ReplicationMonitor {
-    /// Records one round of answers from `members` and returns those that answered but lag.
+    /// Records one round of responses from `members` and returns those that responded but lag.
     pub fn observe(
         &self,
         members: &[NodeId],
-        figures: &BTreeMap<NodeId, Figures>,
+        stats: &BTreeMap<NodeId, Figures>,
         now: Instant,
         lag_max: Duration,
     ) -> BTreeMap<NodeId, Lag> {
-        // A deposed leader may not know yet that it is one.
-        let term = figures.values().map(|it| it.term).max();
-        let leader = figures.values().find(|it| it.role() == Some(Role::Leader) && Some(it.term) == term);
+        // A deposed leader may still report itself as leader.
+        let term = stats.values().map(|it| it.term).max();
+        let leader = stats.values().find(|it| it.role() == Some(Role::Leader) && Some(it.term) == term);
         let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Without the leader's answer the head must not fall to the position of a lagging node.
+        // Without the leader's response, the head must not fall to the position of a lagging node.
         let known = if leader.is_some() { 0 } else { history.committed };
-        let committed = figures.values().filter_map(|it| it.committed).fold(known, u64::max);
+        let committed = stats.values().filter_map(|it| it.committed).fold(known, u64::max);
         history.committed = committed;
         let leader = leader.and_then(|leader| leader.replica.as_ref());
         let head = Position { logged: leader.map_or(committed, |it| it.last_log), applied: committed };
@@ -128,9 +130,9 @@ impl ReplicationMonitor {
             let target =
                 targets.entry(node).or_insert(Target { position: head, set_at: now, lagging: false });
             // A member that is down keeps its target, so it does not count on its return until it has caught up.
-            let Some(figures) = figures.get(&node) else { continue };
-            let replica = figures.replica.as_ref();
-            let applied = replica.map_or(figures.committed.unwrap_or(0), |it| it.applied);
+            let Some(stats) = stats.get(&node) else { continue };
+            let replica = stats.replica.as_ref();
+            let applied = replica.map_or(stats.committed.unwrap_or(0), |it| it.applied);
             let logged = leader.and_then(|it| it.matched.get(&node.0).copied()).unwrap_or(applied);
             let position = Position { logged, applied };
             target.update(position, head, now, lag_max);

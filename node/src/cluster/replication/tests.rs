@@ -1,11 +1,11 @@
-//! Scripts of observations, one every 500 ms, of a leader (node 1) and two followers.
+//! Tests the monitor with scripted observations, 500 ms apart, of a leader (node 1) and two followers.
 
 use super::*;
 
 const LAG_MAX: Duration = Duration::from_millis(2_500);
 const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// Observations that span more than `LAG_MAX`.
-const LONG: usize = 7;
+/// Number of observations that span more than `LAG_MAX`.
+const HOLD_ROUNDS: usize = 7;
 
 struct Script {
     monitor: ReplicationMonitor,
@@ -13,46 +13,46 @@ struct Script {
 }
 
 impl Script {
-    /// Begins with all nodes at index 10.
+    /// Starts with all nodes at index 10.
     fn new() -> Script {
         let mut script = Script { monitor: ReplicationMonitor::default(), now: Instant::now() };
-        assert_eq!(script.look(&answers([10; 3], [10; 3])), []);
+        assert_eq!(script.observe(&responses([10; 3], [10; 3])), []);
         script
     }
 
-    fn look(&mut self, figures: &BTreeMap<NodeId, Figures>) -> Vec<(u64, Lag)> {
+    fn observe(&mut self, stats: &BTreeMap<NodeId, Figures>) -> Vec<(u64, Lag)> {
         self.now += Duration::from_millis(500);
-        let lagging = self.monitor.observe(&MEMBERS, figures, self.now, LAG_MAX);
+        let lagging = self.monitor.observe(&MEMBERS, stats, self.now, LAG_MAX);
         lagging.into_iter().map(|(node, lag)| (node.0, lag)).collect()
     }
 
-    /// The result after the same answers for longer than `LAG_MAX`.
-    fn hold(&mut self, figures: &BTreeMap<NodeId, Figures>) -> Vec<(u64, Lag)> {
-        for _ in 1..LONG {
-            self.look(figures);
+    /// Repeats the same responses for longer than `LAG_MAX` and returns the last result.
+    fn hold(&mut self, stats: &BTreeMap<NodeId, Figures>) -> Vec<(u64, Lag)> {
+        for _ in 1..HOLD_ROUNDS {
+            self.observe(stats);
         }
-        self.look(figures)
+        self.observe(stats)
     }
 }
 
-fn answers(logged: [u64; 3], applied: [u64; 3]) -> BTreeMap<NodeId, Figures> {
-    let answer = |at: usize| {
-        let mut figures = Figures::with_role(if at == 0 { Role::Leader } else { Role::Follower });
+fn responses(logged: [u64; 3], applied: [u64; 3]) -> BTreeMap<NodeId, Figures> {
+    let response = |at: usize| {
+        let mut stats = Figures::with_role(if at == 0 { Role::Leader } else { Role::Follower });
         let matched = if at == 0 { (1..).zip(logged).collect() } else { BTreeMap::new() };
-        figures.committed = Some(applied[at]);
-        figures.replica = Some(ReplicaFigures {
+        stats.committed = Some(applied[at]);
+        stats.replica = Some(ReplicaFigures {
             applied: applied[at],
             last_log: logged[at],
             matched,
             ..Default::default()
         });
-        (MEMBERS[at], figures)
+        (MEMBERS[at], stats)
     };
-    (0..3).map(answer).collect()
+    (0..3).map(response).collect()
 }
 
-fn replica(figures: &mut BTreeMap<NodeId, Figures>, node: u64) -> &mut ReplicaFigures {
-    figures.get_mut(&NodeId(node)).unwrap().replica.as_mut().unwrap()
+fn replica(stats: &mut BTreeMap<NodeId, Figures>, node: u64) -> &mut ReplicaFigures {
+    stats.get_mut(&NodeId(node)).unwrap().replica.as_mut().unwrap()
 }
 
 #[test]
@@ -65,9 +65,9 @@ fn stalled_members_lag_until_they_catch_up() {
         ("nothing commits", [11, 10, 10], [10; 3], &[(2, Lag::Behind(1)), (3, Lag::Behind(1))]),
     ] {
         let mut script = Script::new();
-        assert_eq!(script.look(&answers(logged, applied)), [], "{case}: within the limit");
-        assert_eq!(script.hold(&answers(logged, applied)), expected, "{case}");
-        assert_eq!(script.look(&answers([12; 3], [12; 3])), [], "{case}: caught up");
+        assert_eq!(script.observe(&responses(logged, applied)), [], "{case}: within the limit");
+        assert_eq!(script.hold(&responses(logged, applied)), expected, "{case}");
+        assert_eq!(script.observe(&responses([12; 3], [12; 3])), [], "{case}: caught up");
     }
 }
 
@@ -77,7 +77,7 @@ fn steady_load_does_not_flap() {
     // 20,000 commits a second; node 3 is always 1.5 s behind.
     for head in (1..100_u64).map(|round| 10 + round * 10_000) {
         let at = [head, head - 50, head.saturating_sub(30_000).max(10)];
-        assert_eq!(script.look(&answers(at, at)), [], "at {head}");
+        assert_eq!(script.observe(&responses(at, at)), [], "at {head}");
     }
 }
 
@@ -87,7 +87,7 @@ fn member_that_advances_far_behind_keeps_lagging() {
     for round in 1..100_u64 {
         let head = 10 + round * 100;
         let at = [head, head, head.saturating_sub(1_000).max(10)];
-        let lagging = script.look(&answers(at, at));
+        let lagging = script.observe(&responses(at, at));
         assert!(round <= 10 || lagging == [(3, Lag::Behind(1_000))], "round {round}: {lagging:?}");
     }
 }
@@ -95,44 +95,44 @@ fn member_that_advances_far_behind_keeps_lagging() {
 #[test]
 fn new_leader_without_acknowledgements_raises_nothing() {
     let mut script = Script::new();
-    assert_eq!(script.look(&answers([11, 0, 0], [10; 3])), []);
-    assert_eq!(script.hold(&answers([11; 3], [11; 3])), []);
+    assert_eq!(script.observe(&responses([11, 0, 0], [10; 3])), []);
+    assert_eq!(script.hold(&responses([11; 3], [11; 3])), []);
 }
 
 #[test]
 fn member_that_returns_behind_lags_at_once() {
     let mut script = Script::new();
-    let mut without = answers([50, 50, 10], [50, 50, 10]);
+    let mut without = responses([50, 50, 10], [50, 50, 10]);
     without.remove(&NodeId(3));
     assert_eq!(script.hold(&without), [], "down, not lagging");
-    assert_eq!(script.look(&answers([50, 50, 20], [50, 50, 20])), [(3, Lag::Behind(30))]);
+    assert_eq!(script.observe(&responses([50, 50, 20], [50, 50, 20])), [(3, Lag::Behind(30))]);
 }
 
 #[test]
 fn lag_survives_a_round_without_the_leader() {
     let mut script = Script::new();
-    let mut figures = answers([12, 12, 10], [12, 12, 10]);
-    assert_eq!(script.hold(&figures), [(3, Lag::Behind(2))]);
-    figures.retain(|node, _| node.0 == 3);
-    assert_eq!(script.look(&figures), [(3, Lag::Behind(2))]);
+    let mut stats = responses([12, 12, 10], [12, 12, 10]);
+    assert_eq!(script.hold(&stats), [(3, Lag::Behind(2))]);
+    stats.retain(|node, _| node.0 == 3);
+    assert_eq!(script.observe(&stats), [(3, Lag::Behind(2))]);
 }
 
 #[test]
 fn start_restore_and_snapshot_are_reported_at_once() {
-    let mut figures = answers([10; 3], [10; 3]);
-    replica(&mut figures, 1).unverified = true;
-    replica(&mut figures, 2).starting = true;
-    replica(&mut figures, 3).snapshot_received = Some(7);
+    let mut stats = responses([10; 3], [10; 3]);
+    replica(&mut stats, 1).unverified = true;
+    replica(&mut stats, 2).starting = true;
+    replica(&mut stats, 3).snapshot_received = Some(7);
     let snapshot = SnapshotProgress { received_bytes: 7, total_bytes: None };
     assert_eq!(
-        Script::new().look(&figures),
+        Script::new().observe(&stats),
         [(1, Lag::Unverified), (2, Lag::Starting), (3, Lag::Snapshot(snapshot))]
     );
 }
 
 #[test]
 fn older_nodes_are_checked_by_commit_index() {
-    let mut figures = answers([12, 12, 10], [12, 12, 10]);
-    figures.values_mut().for_each(|it| it.replica = None);
-    assert_eq!(Script::new().hold(&figures), [(3, Lag::Behind(2))]);
+    let mut stats = responses([12, 12, 10], [12, 12, 10]);
+    stats.values_mut().for_each(|it| it.replica = None);
+    assert_eq!(Script::new().hold(&stats), [(3, Lag::Behind(2))]);
 }

@@ -20,7 +20,7 @@ use raft::state::State;
 use super::host::{Host, is_host_address};
 use crate::config::networks::{cover, masked};
 
-/// Earlier releases cut the selectors of a child to this number a side.
+/// Earlier releases truncate a Child SA's selectors to this number per side.
 const RELEASED_SELECTORS_MAX: usize = 32;
 
 /// The name and `advertise` address of a member.
@@ -37,11 +37,11 @@ struct Routed<'a> {
     network: Network,
     /// The configuration key that names it.
     key: String,
-    /// The networks on our side of the same child.
+    /// The local networks of the same Child SA.
     local_ts: &'a [Selector],
 }
 
-/// The conflicts between `gateway` and a machine in a cluster whose members have these `advertise` addresses.
+/// Returns the conflicts between `gateway` and a machine in a cluster whose members have these `advertise` addresses.
 pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<Conflict> {
     let mut found = Vec::new();
     for routed in routed(gateway) {
@@ -62,7 +62,7 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
     found
 }
 
-/// What a node of a release without this check would accept and not enforce.
+/// Returns the settings that a node of a release without this check would accept but not enforce.
 pub fn conflicts_of_older_release(gateway: &Gateway) -> Vec<Conflict> {
     let mut found = Vec::new();
     for connection in &gateway.connections {
@@ -73,7 +73,7 @@ pub fn conflicts_of_older_release(gateway: &Gateway) -> Vec<Conflict> {
             };
             if child.local_ts.len().max(child.remote_ts.len()) > RELEASED_SELECTORS_MAX {
                 add(format!(
-                    "its release carries at most {RELEASED_SELECTORS_MAX} selectors; upgrade it first"
+                    "its release supports at most {RELEASED_SELECTORS_MAX} selectors; upgrade it first"
                 ));
             }
             for range in child.remote_ts.iter().filter(|it| prefixes(it).len() > 1) {
@@ -84,13 +84,13 @@ pub fn conflicts_of_older_release(gateway: &Gateway) -> Vec<Conflict> {
     found
 }
 
-/// The members of the cluster.
+/// Returns the name and `advertise` address of each member.
 pub fn members(state: &State) -> Vec<Advertised> {
     let address = |text: &str| text.parse().ok().map(|address: std::net::SocketAddr| address.ip());
     state.members().iter().filter_map(|it| Some((it.name.clone(), address(&it.address)?))).collect()
 }
 
-/// The first problem of one network, and whether it is fatal.
+/// Returns the first problem of one network, and whether it is fatal.
 fn conflict(routed: &Routed<'_>, host: &Host, members: &[Advertised]) -> Option<(bool, String)> {
     let network = routed.network;
     if network.prefix == 0 {

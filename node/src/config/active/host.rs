@@ -10,7 +10,7 @@ use crate::io::netlink::{Netlink, NetlinkError};
 /// An address with the prefix length of its link.
 pub type OnLink = (IpAddr, u8);
 
-/// Travels between nodes as JSON: add fields, never rename one.
+/// A machine's addresses and forwarding settings. Sent between nodes as JSON: add fields, but never rename one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
@@ -56,7 +56,7 @@ fn setting([family, device, name]: [&str; 3]) -> Option<String> {
     std::fs::read_to_string(format!("/proc/sys/net/{family}/conf/{device}/{name}")).ok()
 }
 
-/// The setting in the notation of sysctl(8), if it has this value.
+/// Returns the setting in sysctl(8) notation, if it has this value.
 fn setting_is(key @ [family, device, name]: [&str; 3], value: &str) -> Option<String> {
     let found = setting(key)?.trim() == value;
     found.then(|| format!("net.{family}.conf.{}.{name} = {value}", device.replace('.', "/")))

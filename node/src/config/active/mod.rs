@@ -1,12 +1,12 @@
-//! The gateway configuration: what the log has agreed on, and what is in force here. Compiled once for each revision and
-//! read without a lock.
+//! The committed gateway configuration and the one that is active on this node. Each revision is compiled once and read
+//! without a lock.
 //!
 //! ```text
-//!   applied ─> follow: enforceable ─> steering routes its networks ─> enforce: in force ─> segments serve by it
+//!   applied ─> follow: selected ─> steering routes its networks ─> enforce: active ─> used by the segments
 //! ```
 //!
-//! A configuration is in force only after its networks are routed into the TUN, else the inner packets of its first
-//! clients would leave in clear by whatever other way the kernel knows (I8).
+//! A configuration becomes active only after its networks are routed into the TUN. Otherwise the inner packets of its
+//! first clients would leave in cleartext by another route (I8).
 //!
 //! `follow` selects the newest revision that this node understands and has no fatal conflict with (`conflicts`). The
 //! choice needs only the replicated history and the host, so a restart repeats it.
@@ -21,40 +21,40 @@ use ipsec::policy::Gateway;
 use raft::state::{Configuration, State};
 use tokio::sync::watch;
 
-use crate::config::crl_cache::Shelf;
+use crate::config::crl_cache::CrlCache;
 use crate::config::{self, GatewaySource, NodeConfig};
 use conflicts::Advertised;
 use host::Host;
 
 #[derive(Clone, Debug, Default)]
-pub struct CurrentGateway(Arc<Stages>);
+pub struct CurrentGateway(Arc<GatewayState>);
 
 #[derive(Debug, Default)]
-struct Stages {
+struct GatewayState {
     /// `None` where there is no machine to inspect, as in the simulation.
     node: Option<NodeConfig>,
     /// The result of the last inspection.
     host: ArcSwap<Host>,
-    /// Revocation lists that do not come with the configuration.
-    shelf: Shelf,
+    /// CRLs that are downloaded rather than included in the configuration.
+    crl_cache: CrlCache,
     /// The host and members of the last selection. The lock also serializes selections.
     selected_for: Mutex<(Arc<Host>, Vec<Advertised>)>,
-    agreed: watch::Sender<Agreed>,
-    in_force: ArcSwap<Gateway>,
+    selection: watch::Sender<Selection>,
+    active: ArcSwap<Gateway>,
     enforced: watch::Sender<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Agreed {
-    /// The newest revision of the log.
+pub struct Selection {
+    /// The newest committed revision.
     pub revision: u64,
-    /// The newest that this node can enforce.
+    /// The newest revision that this node can enforce.
     gateway: Arc<Gateway>,
-    /// What this node does not enforce of the newest revision.
+    /// The parts of the newest revision that this node does not enforce.
     reasons: Vec<String>,
 }
 
-impl Agreed {
+impl Selection {
     fn problem(&self) -> Option<String> {
         let (revision, first) = (self.revision, self.reasons.first()?);
         let reason = match self.reasons.len() - 1 {
@@ -72,9 +72,9 @@ impl Agreed {
 }
 
 impl CurrentGateway {
-    /// For the node with this configuration.
-    pub fn at(node: NodeConfig, shelf: Shelf) -> CurrentGateway {
-        CurrentGateway(Arc::new(Stages { node: Some(node), shelf, ..Stages::default() }))
+    /// Creates the gateway state for the node with this configuration.
+    pub fn new(node: NodeConfig, crl_cache: CrlCache) -> CurrentGateway {
+        CurrentGateway(Arc::new(GatewayState { node: Some(node), crl_cache, ..GatewayState::default() }))
     }
 
     /// Reads the host's addresses and settings for the next `follow`. If that fails, the previous result stays.
@@ -88,33 +88,33 @@ impl CurrentGateway {
         self.0.host.load_full()
     }
 
-    /// Why this node does not enforce all of the newest revision, if it does not.
+    /// Returns the reason why this node does not fully enforce the newest revision, if any.
     pub fn problem(&self) -> Option<String> {
-        self.0.agreed.borrow().problem()
+        self.0.selection.borrow().problem()
     }
 
-    pub fn shelf(&self) -> &Shelf {
-        &self.0.shelf
+    pub fn crl_cache(&self) -> &CrlCache {
+        &self.0.crl_cache
     }
 
-    /// Puts in force what has come to the shelf.
-    pub fn refill(&self) {
-        self.0.shelf.fill(&self.load());
-        let agreed = self.0.agreed.borrow().gateway.clone();
-        self.0.shelf.fill(&agreed);
+    /// Applies the cached CRLs to the active and the selected configuration.
+    pub fn apply_crls(&self) {
+        self.0.crl_cache.fill(&self.load());
+        let selection = self.0.selection.borrow().gateway.clone();
+        self.0.crl_cache.fill(&selection);
     }
 
-    /// What is in force; revision 0: nothing yet.
+    /// Returns the active configuration, whose revision is 0 if there is none yet.
     pub fn load(&self) -> Guard<Arc<Gateway>> {
-        self.0.in_force.load()
+        self.0.active.load()
     }
 
-    /// Selects the newest revision of `state` that this node can enforce. It never goes back behind an earlier selection,
-    /// and tries a skipped revision again once the host or the members have changed.
+    /// Selects the newest revision of `state` that this node can enforce. Never selects an older revision than before,
+    /// and retries a skipped one once the host or the members have changed.
     pub fn follow(&self, state: &State) {
         let Some(revision) = state.configuration().map(|newest| newest.revision) else { return };
         let mut selected_for = self.0.selected_for.lock().unwrap_or_else(PoisonError::into_inner);
-        let Agreed { revision: seen, mut gateway, .. } = self.0.agreed.borrow().clone();
+        let Selection { revision: seen, mut gateway, .. } = self.0.selection.borrow().clone();
         let circumstances = (self.0.host.load_full(), conflicts::members(state));
         if revision < seen
             || revision == seen && (revision == gateway.revision || circumstances == *selected_for)
@@ -128,20 +128,21 @@ impl CurrentGateway {
             let (enforceable, found) = self.examine(configuration, host, members);
             reasons.get_or_insert(found);
             if let Some(enforceable) = enforceable {
-                // Before any peer is authenticated under it.
-                self.0.shelf.fill(&enforceable);
+                // Load the CRLs before any peer is authenticated under this revision.
+                self.0.crl_cache.fill(&enforceable);
                 gateway = Arc::new(enforceable);
                 break;
             }
         }
-        let agreed = Agreed { revision, gateway, reasons: reasons.unwrap_or_default() };
-        if let Some(problem) = agreed.problem().filter(|problem| self.problem().as_ref() != Some(problem)) {
+        let selection = Selection { revision, gateway, reasons: reasons.unwrap_or_default() };
+        if let Some(problem) = selection.problem().filter(|problem| self.problem().as_ref() != Some(problem))
+        {
             tracing::error!(problem, "the gateway configuration is not fully enforced");
         }
-        self.0.agreed.send_replace(agreed);
+        self.0.selection.send_replace(selection);
     }
 
-    /// The policy of a revision if this node can enforce it, and what the node cannot enforce.
+    /// Returns a revision's policy, if this node can enforce it, and descriptions of what it cannot enforce.
     fn examine(
         &self,
         configuration: &Configuration,
@@ -162,51 +163,51 @@ impl CurrentGateway {
         (Some(Gateway { addresses, ..gateway }), exceeded)
     }
 
-    /// What is to be enforced next, if it is not in force already.
-    pub fn next(&self) -> Option<Arc<Gateway>> {
-        let agreed = self.0.agreed.borrow();
-        (agreed.gateway.revision != self.load().revision).then(|| agreed.gateway.clone())
+    /// Returns the selected configuration, if it is not active yet.
+    pub fn pending(&self) -> Option<Arc<Gateway>> {
+        let selection = self.0.selection.borrow();
+        (selection.gateway.revision != self.load().revision).then(|| selection.gateway.clone())
     }
 
-    /// Waits for something new to enforce. For one waiter.
-    pub async fn agreed(&self) {
-        let mut agreed = self.0.agreed.subscribe();
+    /// Waits until there is a configuration to activate. Intended for a single waiter.
+    pub async fn wait_for_pending(&self) {
+        let mut selection = self.0.selection.subscribe();
         // The sender lives as long as `self`.
-        let _ = agreed.wait_for(|agreed| agreed.gateway.revision != self.load().revision).await;
+        let _ = selection.wait_for(|selection| selection.gateway.revision != self.load().revision).await;
     }
 
-    /// Its networks are routed: it is in force from now on.
+    /// Activates a configuration. Its networks must already be routed.
     pub fn enforce(&self, gateway: Arc<Gateway>) {
         let revision = gateway.revision;
-        self.0.in_force.store(gateway);
+        self.0.active.store(gateway);
         self.0.enforced.send_replace(revision);
     }
 
     /// Subscribes to the newest configuration that the log has committed.
-    pub fn watch_agreed(&self) -> watch::Receiver<Agreed> {
-        self.0.agreed.subscribe()
+    pub fn watch_agreed(&self) -> watch::Receiver<Selection> {
+        self.0.selection.subscribe()
     }
 
-    /// Tells of each revision that comes into force.
+    /// Subscribes to the active revision.
     pub fn enforced(&self) -> watch::Receiver<u64> {
         self.0.enforced.subscribe()
     }
 
-    /// False at a start, until the first configuration is in force; without one there is nothing to wait for.
+    /// Returns false after a start until the first configuration is active, unless there is none to activate.
     pub fn may_serve(&self) -> bool {
-        self.load().revision > 0 || self.0.agreed.borrow().gateway.revision == 0
+        self.load().revision > 0 || self.0.selection.borrow().gateway.revision == 0
     }
 
-    /// True if the cluster has a configuration and this node can enforce none of its revisions.
+    /// Returns whether the cluster has a configuration and this node can enforce none of its revisions.
     pub fn is_unusable(&self) -> bool {
-        let agreed = self.0.agreed.borrow();
-        agreed.revision > 0 && agreed.gateway.revision == 0
+        let selection = self.0.selection.borrow();
+        selection.revision > 0 && selection.gateway.revision == 0
     }
 
-    /// True once all that this node can enforce of what `state` has agreed on is in force.
-    pub fn has(&self, state: &State) -> bool {
+    /// Returns whether the newest revision of `state` that this node can enforce is active.
+    pub fn is_up_to_date(&self, state: &State) -> bool {
         let wanted = state.configuration().map_or(0, |configuration| configuration.revision);
-        self.0.agreed.borrow().revision >= wanted && self.next().is_none()
+        self.0.selection.borrow().revision >= wanted && self.pending().is_none()
     }
 }
 

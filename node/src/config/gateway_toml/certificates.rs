@@ -1,49 +1,53 @@
-//! The certificates of a `gateway.toml`: authorities that clients' certificates come from, and the gateway's own.
+//! Certificates in `gateway.toml`: the CAs that issue client certificates, and the gateway's own certificate.
 //!
-//! What is wrong with a file is told at the place that names it. Whether a certificate is in date depends on the day, so
-//! only `check` and `config apply` look at that: nodes must come to one policy whenever they read it.
+//! Errors in a file are reported at the key that references it. Validity periods depend on the date, so only `check`
+//! and `config apply` check them: nodes must derive the same policy whenever they compile it.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::Secret;
 use crypto::certificate::{
-    Authorities, BadCredential, Certificate, Credential, IssuerId, RevocationList, Revocations, Strictness,
+    Certificate, Credential, CredentialError, IssuerId, RevocationList, RevocationPolicy, Revocations,
+    TrustStore,
 };
-use ipsec::limits::AUTHORITIES_MAX;
+use ipsec::limits::CERTREQ_CAS_MAX;
 use ipsec::policy::{CrlSource, Identity};
 
 use super::Compiler;
 use crate::config::EXPIRY_WARNING_S;
 use crate::config::diagnostic::{Code, Diagnostic};
-use crate::config::reader::{At, Reader, nearest};
-use crate::config::url::{Address, is_url};
+use crate::config::reader::{Located, Reader, nearest};
+use crate::config::url::{HttpUrl, is_url};
 
-/// Octets of a chain as it is sent: it must fit into the fragments of one message.
+/// Maximum size in bytes of an encoded chain, which must fit into the fragments of one message.
 const CHAIN_LEN_MAX: usize = 12_000;
-/// All of `[authorities]`.
+/// The contents of `[authorities]`.
 pub(super) struct Trust<'a> {
-    named: Vec<Named<'a>>,
-    all: Authorities,
+    named: Vec<NamedCa<'a>>,
+    all: TrustStore,
     pub revocations: Revocations,
     pub crl_sources: Vec<Arc<CrlSource>>,
 }
 
-struct Named<'a> {
+struct NamedCa<'a> {
     name: String,
     pem: &'a Secret,
-    has_lists: bool,
+    has_crl: bool,
 }
 
-/// The words of `revocation`, which are swanctl's.
-const STRICTNESS: [(&str, Strictness); 3] =
-    [("strict", Strictness::Strict), ("ifuri", Strictness::IfUri), ("relaxed", Strictness::Relaxed)];
+/// The values of `revocation`, as in swanctl.
+const STRICTNESS: [(&str, RevocationPolicy); 3] = [
+    ("strict", RevocationPolicy::Strict),
+    ("ifuri", RevocationPolicy::IfUri),
+    ("relaxed", RevocationPolicy::Relaxed),
+];
 
 impl<'a> Compiler<'a> {
     pub(super) fn authorities(&self, file: &mut Reader<'a, '_>) -> Trust<'a> {
         let revocations = Revocations::default();
         let (mut named, mut crl_sources) = (Vec::new(), Vec::new());
-        let mut all = Authorities::with(revocations.clone());
+        let mut all = TrustStore::with_revocations(revocations.clone());
         for (name, mut table) in file.named_tables("authorities") {
             let pem = table.required("file", "file = \"corp-ca.pem\"");
             let crl = table.strings("crl");
@@ -51,15 +55,15 @@ impl<'a> Compiler<'a> {
             let pem = pem.and_then(|at| Some((self.file(&at)?, at)));
             let Some((pem, at)) = pem else { continue };
             let Ok(certificates) = all.add(pem.as_bytes()) else {
-                self.notes.error(Code::File, at.span, "no certificates can be read in it (PEM)");
+                self.notes.error(Code::File, at.span, "the file contains no readable PEM certificates");
                 continue;
             };
-            if certificates.iter().any(|certificate| !certificate.is_authority) {
-                let text = "a certificate in it is no authority's: it may sign for nobody";
+            if certificates.iter().any(|certificate| !certificate.is_ca) {
+                let text = "the file contains a non-CA certificate, which cannot issue certificates";
                 self.notes.add(Diagnostic::warning(Code::Advice, at.span.clone(), text));
             }
-            certificates.iter().for_each(|certificate| self.in_date(certificate, &at, false));
-            named.push(Named { name: name.clone(), pem, has_lists: crl.is_some() });
+            certificates.iter().for_each(|certificate| self.check_validity(certificate, &at, false));
+            named.push(NamedCa { name: name.clone(), pem, has_crl: crl.is_some() });
             if let Some(crl) = crl {
                 certificates.iter().for_each(|certificate| revocations.expect(IssuerId::of(certificate)));
                 let urls =
@@ -68,34 +72,37 @@ impl<'a> Compiler<'a> {
                 crl_sources.push(Arc::new(CrlSource { authority: name, certificates, urls }));
             }
         }
-        if all.certificates().len() > AUTHORITIES_MAX {
-            let text = format!("more than {AUTHORITIES_MAX} authorities: clients cannot be told of all");
+        if all.certificates().len() > CERTREQ_CAS_MAX {
+            let text = format!(
+                "more than {CERTREQ_CAS_MAX} CA certificates: they do not fit into a certificate \
+                 request"
+            );
             self.notes.error(Code::Value, file.key_span("authorities"), text);
         }
         Trust { named, all, revocations, crl_sources }
     }
 
-    /// One entry of `crl`: a file, whose lists are in force at once, or an address, which is returned.
+    /// Reads one entry of `crl`. The CRLs in a file take effect immediately; a URL is returned.
     fn revocations(
         &self,
-        at: &At<String>,
+        at: &Located<String>,
         authorities: &[Certificate],
         known: &Revocations,
     ) -> Option<String> {
         if is_url(&at.value) {
-            let fetched = Address::parse(&at.value);
+            let fetched = HttpUrl::parse(&at.value);
             if let Err((text, help)) = &fetched {
                 self.notes.add(Diagnostic::error(Code::Value, at.span.clone(), text).help(help));
             }
             return fetched.is_ok().then(|| at.value.clone());
         }
-        match RevocationList::all_of(self.file(at)?.as_bytes(), authorities) {
+        match RevocationList::parse_all(self.file(at)?.as_bytes(), authorities) {
             Ok(lists) => {
                 for list in lists {
-                    if self.now_s.is_some_and(|now_s| list.has_ended(now_s)) {
-                        let text = format!("the revocation list ended on {}", day(list.next_update));
+                    if self.now_s.is_some_and(|now_s| list.is_expired(now_s)) {
+                        let text = format!("the CRL expired on {}", day(list.next_update));
                         let warning = Diagnostic::warning(Code::Expired, at.span.clone(), text);
-                        self.notes.add(warning.help("who was revoked since is not on it: get a newer one"));
+                        self.notes.add(warning.help("it lacks later revocations: get a current CRL"));
                     }
                     known.put(Arc::new(list));
                 }
@@ -105,65 +112,69 @@ impl<'a> Compiler<'a> {
         None
     }
 
-    /// Whose certificates the peers of a connection may have: those of `authority`, else of all.
-    pub(super) fn trusted(&self, side: &mut Reader<'a, '_>, trust: &Trust<'a>) -> Option<Arc<Authorities>> {
+    /// Returns the CAs that a connection trusts: the one named by `authority`, or else all of them.
+    pub(super) fn trusted_cas(
+        &self,
+        side: &mut Reader<'a, '_>,
+        trust: &Trust<'a>,
+    ) -> Option<Arc<TrustStore>> {
         let strictness = side.word("revocation", &STRICTNESS, &[]);
         let Some(at) = side.string("authority") else {
             if trust.all.certificates().is_empty() {
-                let text = "there is no authority that the certificates could come from";
+                let text = "no CA is configured to verify peer certificates";
                 self.notes.add(
                     Diagnostic::error(Code::Reference, side.key_span("auth"), text)
                         .help("add  [authorities.NAME] with file = \"ca.pem\""),
                 );
             }
-            return Some(self.strict(trust.all.clone(), strictness, trust.named.iter()));
+            return Some(self.with_revocation_policy(trust.all.clone(), strictness, trust.named.iter()));
         };
         let Some(named) = trust.named.iter().find(|named| named.name == at.value) else {
-            let text = format!("there is no [authorities.{}]", at.value);
+            let text = format!("[authorities.{}] is not defined", at.value);
             let near = nearest(&at.value, trust.named.iter().map(|named| named.name.as_str()));
-            let help = near.map_or("add it".to_owned(), |near| format!("did you mean {near:?}?"));
+            let help = near.map_or("define it".to_owned(), |near| format!("did you mean {near:?}?"));
             self.notes.add(Diagnostic::error(Code::Reference, at.span, text).help(help));
             return None;
         };
-        let mut own = Authorities::with(trust.revocations.clone());
+        let mut own = TrustStore::with_revocations(trust.revocations.clone());
         own.add(named.pem.as_bytes()).ok()?;
-        Some(self.strict(own, strictness, std::iter::once(named)))
+        Some(self.with_revocation_policy(own, strictness, std::iter::once(named)))
     }
 
-    /// What needs lists must have them, else nobody would get in, or everybody.
-    fn strict<'t>(
+    /// Applies the revocation policy. A policy that needs CRLs must have them, or it would reject or admit all peers.
+    fn with_revocation_policy<'t>(
         &self,
-        authorities: Authorities,
-        strictness: Option<At<Strictness>>,
-        mut from: impl Iterator<Item = &'t Named<'a>>,
-    ) -> Arc<Authorities>
+        authorities: TrustStore,
+        strictness: Option<Located<RevocationPolicy>>,
+        mut from: impl Iterator<Item = &'t NamedCa<'a>>,
+    ) -> Arc<TrustStore>
     where
         'a: 't,
     {
-        let Some(At { value: strictness, span }) = strictness else { return Arc::new(authorities) };
+        let Some(Located { value: strictness, span }) = strictness else { return Arc::new(authorities) };
         let without = match strictness {
-            Strictness::Strict => from.find(|named| !named.has_lists),
-            Strictness::IfUri => {
-                let all: Vec<&Named<'a>> = from.collect();
-                all.first().copied().filter(|_| all.iter().all(|named| !named.has_lists))
+            RevocationPolicy::Strict => from.find(|named| !named.has_crl),
+            RevocationPolicy::IfUri => {
+                let all: Vec<&NamedCa<'a>> = from.collect();
+                all.first().copied().filter(|_| all.iter().all(|named| !named.has_crl))
             }
-            Strictness::Relaxed => None,
+            RevocationPolicy::Relaxed => None,
         };
-        if let Some(Named { name, .. }) = without {
-            let text = format!("nothing says who is revoked: [authorities.{name}] has no crl");
+        if let Some(NamedCa { name, .. }) = without {
+            let text = format!("revocation cannot be checked: [authorities.{name}] has no crl");
             let error = Diagnostic::error(Code::Missing, span, text);
             self.notes.add(error.help("add  crl = \"http://pki.example.org/corp.crl\", or a file"));
         }
-        Arc::new(authorities.strict(strictness))
+        Arc::new(authorities.with_policy(strictness))
     }
 
-    /// Our certificate with its key, and the identity that it gives us.
+    /// Reads the gateway's certificate chain and key, and the identity that they certify.
     pub(super) fn credential(
         &self,
         side: &mut Reader<'a, '_>,
         id: Option<&str>,
     ) -> Option<(Arc<Credential>, Identity)> {
-        let cert = side.required("cert", "cert = \"gw.pem\"   (ours first, then those up to the root)");
+        let cert = side.required("cert", "cert = \"gw.pem\"   (the gateway's certificate, then its chain)");
         let key = side.required("key", "key = \"gw.key\"");
         let (cert, key) = (cert?, key?);
         let (chain, private) = (self.file(&cert), self.file(&key));
@@ -171,9 +182,11 @@ impl<'a> Compiler<'a> {
             Ok(credential) => credential,
             Err(why) => {
                 let (at, text) = match why {
-                    BadCredential::Certificate => (cert, "no certificate can be read in it (PEM)".to_owned()),
-                    BadCredential::Key(why) => (key, why.to_string()),
-                    BadCredential::Mismatch => (key, format!("it is not the key of {:?}", cert.value)),
+                    CredentialError::Certificate => {
+                        (cert, "the file contains no readable PEM certificate".to_owned())
+                    }
+                    CredentialError::Key(why) => (key, why.to_string()),
+                    CredentialError::Mismatch => (key, format!("the key does not match {:?}", cert.value)),
                 };
                 self.notes.error(Code::File, at.span, text);
                 return None;
@@ -183,44 +196,46 @@ impl<'a> Compiler<'a> {
             > CHAIN_LEN_MAX
         {
             let text =
-                format!("its certificates have more than {CHAIN_LEN_MAX} octets: no client takes them");
+                format!("the certificate chain exceeds {CHAIN_LEN_MAX} bytes, which clients do not accept");
             self.notes.error(Code::File, cert.span, text);
             return None;
         }
-        credential.chain.iter().for_each(|certificate| self.in_date(certificate, &cert, true));
+        credential.chain.iter().for_each(|certificate| self.check_validity(certificate, &cert, true));
         let own = credential.certificate();
         let subject = Identity::subject_of(own);
         let text = id?;
         let identity = if subject.to_string() == text { subject } else { Identity::parse(text) };
         if !identity.is_named_by(own) {
-            let text = format!("the certificate does not name {text:?}, so no client would believe it");
+            let text =
+                format!("the certificate does not contain the identity {text:?}, so clients would reject it");
             let names: Vec<String> = Identity::all_of(own).iter().map(|name| format!("{name:?}")).collect();
-            let help = format!("it names {}", names.join(", "));
+            let help = format!("it contains {}", names.join(", "));
             self.notes.add(Diagnostic::error(Code::Conflict, cert.span, text).help(help));
             return None;
         }
         Some((Arc::new(credential), identity))
     }
 
-    /// The octets of a file that the text names.
-    fn file(&self, at: &At<String>) -> Option<&'a Secret> {
+    /// Returns the contents of a referenced file.
+    fn file(&self, at: &Located<String>) -> Option<&'a Secret> {
         let octets = self.source.files.get(&at.value);
         if octets.is_none() {
-            let text = format!("the file {:?} did not come along", at.value);
+            let text = format!("the file {:?} was not supplied", at.value);
             self.notes.error(Code::File, at.span.clone(), text);
         }
         octets
     }
 
-    /// Says so when a certificate is out of date, or soon will be. With one of ours out of date nobody gets in.
-    fn in_date(&self, certificate: &Certificate, at: &At<String>, ours: bool) {
+    /// Reports a certificate that is expired, not yet valid or about to expire. An invalid gateway certificate
+    /// (`is_local`) is an error, because no client could connect.
+    fn check_validity(&self, certificate: &Certificate, at: &Located<String>, is_local: bool) {
         let Some(now_s) = self.now_s else { return };
         let (from, until) = certificate.valid;
         let name = Identity::subject_of(certificate);
         let (strict, text) = if now_s > until {
-            (ours, format!("the certificate of {name} expired on {}", day(until)))
+            (is_local, format!("the certificate of {name} expired on {}", day(until)))
         } else if now_s < from {
-            (ours, format!("the certificate of {name} is valid from {} on only", day(from)))
+            (is_local, format!("the certificate of {name} is not valid before {}", day(from)))
         } else if until - now_s < EXPIRY_WARNING_S {
             (false, format!("the certificate of {name} expires on {}", day(until)))
         } else {

@@ -1,5 +1,5 @@
 //! Rejects what no node can enforce, whatever its addresses: networks that cannot be routed into a tunnel, and lists
-//! that do not fit into IKE messages. Checks that need a node are in `gateway::conflicts`.
+//! that do not fit into IKE messages. Checks that need a node are in `config::active::conflicts`.
 //!
 //! Earlier releases accepted all of this, so these errors have their own code and a committed revision still compiles.
 
@@ -12,9 +12,9 @@ use ipsec::policy::{Connection, Network, Pool, Selector, Start};
 
 use super::Compiler;
 use crate::config::diagnostic::{Code, Diagnostic};
-use crate::config::reader::At;
+use crate::config::reader::Located;
 
-/// Blocks that a host needs for itself. A routed network that contains one is a default route in pieces.
+/// Blocks that the host itself needs. A routed network that contains one is part of a split default route.
 const RESERVED: [(&str, Network); 4] = [
     ("loopback", Network { address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), prefix: 8 }),
     ("reserved", Network { address: IpAddr::V4(Ipv4Addr::new(240, 0, 0, 0)), prefix: 4 }),
@@ -41,14 +41,14 @@ impl Compiler<'_> {
     }
 
     /// Reports the first entry of `list` beyond `limit`.
-    pub(super) fn at_most<T>(&self, list: &[At<T>], limit: usize, key: &str, help: &str) {
+    pub(super) fn at_most<T>(&self, list: &[Located<T>], limit: usize, key: &str, help: &str) {
         if let Some(excess) = list.get(limit) {
             let text = format!("{key} has {} entries; the limit is {limit}", list.len());
             self.notes.add(Diagnostic::error(Code::Unenforceable, excess.span.clone(), text).help(help));
         }
     }
 
-    /// Checks what depends on a whole connection, or on several.
+    /// Runs the checks that involve a whole connection or several connections.
     pub(super) fn enforceable(&self, connections: &[(Range<usize>, Connection)], pools: &[Pool]) {
         let children = connections.iter().flat_map(|(_, connection)| &connection.children);
         let leased = pools.iter().flat_map(|pool| &pool.addresses).map(|network| Selector::network(*network));
@@ -72,7 +72,7 @@ impl Compiler<'_> {
                     "connection {name:?} has {subnets} local networks; clients can be sent {SUBNETS_MAX}"
                 ));
             }
-            // A rekey needs room for one more child.
+            // A rekey needs room for one more Child SA.
             if connection.children.len() >= CHILDREN_PER_IKE_SA {
                 let (count, limit) = (connection.children.len(), CHILDREN_PER_IKE_SA - 1);
                 let text = format!("connection {name:?} has {count} children; one IKE SA carries {limit}");

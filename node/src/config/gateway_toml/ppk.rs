@@ -1,4 +1,4 @@
-//! Post-quantum pre-shared keys of a `gateway.toml`: which one a connection uses, and whether there is one.
+//! Post-quantum pre-shared keys in `gateway.toml`: the key that a connection uses, and a check that it exists.
 
 use std::ops::Range;
 
@@ -21,12 +21,12 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// A connection that wants such a key, and has none, is a mistake that shows only when somebody connects.
-    pub(super) fn ppks_fit(&self, connections: &[(Range<usize>, Connection)], ppks: &[SharedSecret]) {
+    /// Warns if a connection uses a PPK but none matches, which would otherwise show only when a peer connects.
+    pub(super) fn check_ppks(&self, connections: &[(Range<usize>, Connection)], ppks: &[SharedSecret]) {
         for (span, Connection { name, ppk, .. }) in connections {
             let known = ppks.iter().flat_map(|secret| &secret.ids).any(|id| ppk.id.may_overlap(id));
             if !known && *ppk != Ppk::default() {
-                let text = format!("no post-quantum pre-shared key fits connection {name:?}");
+                let text = format!("no post-quantum pre-shared key matches connection {name:?}");
                 let id = &ppk.id.0;
                 let help = format!("add  [secrets.NAME] with ids = [{id:?}] and ppk = {{ file = \"…\" }}");
                 self.notes.add(Diagnostic::warning(Code::Reference, span.clone(), text).help(help));

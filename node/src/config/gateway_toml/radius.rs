@@ -1,4 +1,4 @@
-//! `[radius]` of a `gateway.toml`: servers that know users, and which of them a connection asks.
+//! `[radius]` in `gateway.toml`: the RADIUS servers, and which of them a connection uses.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use ipsec::radius::{Attribute, RestrictionPolicy};
 
 use super::Compiler;
 use crate::config::diagnostic::{Code, Diagnostic};
-use crate::config::reader::{At, Reader, nearest};
+use crate::config::reader::{Located, Reader, nearest};
 use crate::config::source::RESTRICTIONS_MARKER;
 
-/// Where servers are asked when nothing else is said (RFC 2865, 3); sessions are told at the next port.
+/// The default authentication port (RFC 2865, 3). Accounting uses the next port.
 const PORT: u16 = 1812;
 const TIMEOUT_MS: u64 = 3_000;
-/// A client waits no longer than that for all servers together.
+/// The longest time that a client waits for all servers combined.
 const TIMEOUT_MS_MAX: u64 = 15_000;
 const TIMEOUT_MS_MIN: u64 = 100;
-/// Who has the answers of a server can try secrets without being noticed.
+/// A shorter secret can be guessed offline from a recorded server response.
 const SECRET_OCTETS_ADVISED: usize = 16;
 const SERVERS: &str = "servers = [\"10.10.0.5:1812\"]";
 
@@ -34,15 +34,15 @@ impl<'a> Compiler<'a> {
             }
             let secret = self.secret(&mut table, "secret", "radius.secret");
             if let Some(short) = secret.as_ref().filter(|at| at.value.len() < SECRET_OCTETS_ADVISED) {
-                let text = "the secret is short: who records an answer can guess it";
+                let text = "the secret is short: it can be guessed offline from a recorded response";
                 let warning = Diagnostic::warning(Code::Secret, short.span.clone(), text);
-                self.notes.add(warning.help("make one:  openssl rand -base64 24"));
+                self.notes.add(warning.help("generate one:  openssl rand -base64 24"));
             }
             let timeout = table.duration_ms("timeout");
             if let Some(at) =
                 timeout.as_ref().filter(|at| !(TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(&at.value))
             {
-                let text = "no client waits so long, and no server answers so fast";
+                let text = "timeout is out of range";
                 let error = Diagnostic::error(Code::Value, at.span.clone(), text);
                 self.notes.add(error.help("between 100ms and 15s for each server"));
             }
@@ -72,17 +72,22 @@ impl<'a> Compiler<'a> {
         all
     }
 
-    /// Who knows the users of a connection: what `radius` names, or the only ones that there are.
-    pub(super) fn asked(&self, side: &mut Reader<'a, '_>, all: &[Arc<Radius>]) -> Option<Arc<Radius>> {
-        let Some(At { value: name, span }) = side.string("radius") else {
+    /// Returns the servers that a connection uses: the section named by `radius`, or the only one defined.
+    pub(super) fn select_radius(
+        &self,
+        side: &mut Reader<'a, '_>,
+        all: &[Arc<Radius>],
+    ) -> Option<Arc<Radius>> {
+        let Some(Located { value: name, span }) = side.string("radius") else {
             if let [only] = all {
                 return Some(only.clone());
             }
             let (text, help) = match all {
-                [] => {
-                    ("there is no server that could be asked", format!("add  [radius.NAME] with {SERVERS}"))
-                }
-                [first, ..] => ("several servers could be meant", format!("add  radius = {:?}", first.name)),
+                [] => ("no RADIUS server is configured", format!("add  [radius.NAME] with {SERVERS}")),
+                [first, ..] => (
+                    "several RADIUS sections are defined; select one",
+                    format!("add  radius = {:?}", first.name),
+                ),
             };
             self.notes.add(Diagnostic::error(Code::Reference, side.key_span("auth"), text).help(help));
             return None;
@@ -90,8 +95,8 @@ impl<'a> Compiler<'a> {
         let known = all.iter().find(|radius| radius.name == name);
         if known.is_none() {
             let near = nearest(&name, all.iter().map(|radius| radius.name.as_str()));
-            let help = near.map_or("add it".to_owned(), |near| format!("did you mean {near:?}?"));
-            let text = format!("there is no [radius.{name}]");
+            let help = near.map_or("define it".to_owned(), |near| format!("did you mean {near:?}?"));
+            let text = format!("[radius.{name}] is not defined");
             self.notes.add(Diagnostic::error(Code::Reference, span, text).help(help));
         }
         known.cloned()
@@ -110,7 +115,7 @@ fn attribute(text: &str) -> Result<Attribute, (String, String)> {
 fn server(text: &str) -> Result<SocketAddr, (String, String)> {
     let whole = text.parse().ok();
     let address = whole.or_else(|| text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, PORT)));
-    // Accounting has the port behind it.
+    // Accounting uses the next port, which must also be valid.
     address.filter(|address| (1..u16::MAX).contains(&address.port())).ok_or_else(|| {
         (format!("{text:?} is not an address with a port"), "as in \"10.10.0.5:1812\"".to_owned())
     })

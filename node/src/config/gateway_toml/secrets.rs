@@ -1,5 +1,5 @@
-//! `[secrets]` of a `gateway.toml`: pre-shared keys of peers and passwords of users, and whether every connection has some
-//! that fit.
+//! `[secrets]` in `gateway.toml`: pre-shared keys and user passwords, and a check that every connection has a matching
+//! secret.
 
 use std::ops::Range;
 
@@ -10,16 +10,16 @@ use toml::de::DeValue;
 
 use super::{Compiler, id_pattern};
 use crate::config::diagnostic::{Code, Diagnostic};
-use crate::config::reader::{At, Reader};
+use crate::config::reader::{Located, Reader};
 
-/// Below this a pre-shared key can be guessed from one recorded IKE_AUTH.
+/// A shorter pre-shared key can be guessed offline from one recorded IKE_AUTH.
 const PSK_OCTETS_ADVISED: usize = 16;
-/// A quantum computer halves the bits that a guess takes (RFC 8784, 5).
+/// A quantum computer halves the effective key length (RFC 8784, 5).
 const PPK_OCTETS_ADVISED: usize = 32;
-/// Longer passwords no client sends (RFC 2759, 8.1).
+/// Clients do not send longer passwords (RFC 2759, 8.1).
 const PASSWORD_CHARACTERS_MAX: usize = 256;
 
-/// What `[secrets]` holds, by kind.
+/// The contents of `[secrets]`, by kind.
 #[derive(Default)]
 pub(super) struct Secrets {
     pub psks: Vec<SharedSecret>,
@@ -30,7 +30,7 @@ pub(super) struct Secrets {
 impl<'a> Compiler<'a> {
     pub(super) fn secrets(&self, file: &mut Reader<'a, '_>) -> Secrets {
         let mut all = Secrets::default();
-        // The names of post-quantum keys are names of nobody.
+        // PPK IDs are a separate namespace from peer identities.
         let mut owners: Vec<(bool, String, String)> = Vec::new();
         for (name, mut table) in file.named_tables("secrets") {
             if !table.has("ids") {
@@ -44,7 +44,7 @@ impl<'a> Compiler<'a> {
                 };
                 match owners.iter().find(same) {
                     Some((.., other)) => {
-                        let text = format!("{:?} has a secret already, [secrets.{other}]", id.value.0);
+                        let text = format!("{:?} already has a secret in [secrets.{other}]", id.value.0);
                         self.notes.error(Code::Conflict, id.span.clone(), text);
                     }
                     None => owners.push((of_ppk, id.value.0.clone(), name.clone())),
@@ -53,51 +53,51 @@ impl<'a> Compiler<'a> {
             let of_user = table.has("eap");
             let of_peer = table.has("psk") || !of_user && !of_ppk;
             if of_ppk && (of_user || of_peer) {
-                let text = "a post-quantum key has a section of its own: its ids are names of keys";
+                let text = "a post-quantum key needs its own section, because its ids name keys, not peers";
                 self.notes.error(Code::Conflict, table.key_span("ppk"), text);
             }
             if !table.has("psk") && of_peer {
-                table.missing("psk", "psk = { file = \"branch1.psk\" }, or eap for the password of a user");
+                table.missing("psk", "psk = { file = \"branch1.psk\" }, or eap for a user's password");
             }
             let psk = self.secret(&mut table, "psk", "NAME.psk");
             let password = self.secret(&mut table, "eap", "NAME.pw");
             let ppk = self.secret(&mut table, "ppk", "NAME.ppk");
             table.finish();
             if of_user {
-                self.name_users(&ids);
+                self.check_user_names(&ids);
             }
             let ids: Vec<IdPattern> = ids.into_iter().map(|id| id.value).collect();
-            // Its mistakes are told by themselves; that nobody has a secret should not be one more.
+            // Keep invalid entries: they are already reported, and a missing secret would be a follow-up error.
             if of_user {
                 let password = password.map_or_else(|| PasswordHash::of(""), |at| self.password(&at));
                 all.users.push(User { name: name.clone(), ids: ids.clone(), password });
             }
             if of_ppk {
-                let psk = ppk.map(|at| self.long_enough(at, PPK_OCTETS_ADVISED)).unwrap_or_default();
+                let psk = ppk.map(|at| self.warn_if_short(at, PPK_OCTETS_ADVISED)).unwrap_or_default();
                 all.ppks.push(SharedSecret { name, ids, psk });
             } else if of_peer {
-                let psk = psk.map(|at| self.long_enough(at, PSK_OCTETS_ADVISED)).unwrap_or_default();
+                let psk = psk.map(|at| self.warn_if_short(at, PSK_OCTETS_ADVISED)).unwrap_or_default();
                 all.psks.push(SharedSecret { name, ids, psk });
             }
         }
         all
     }
 
-    /// What stands behind `key`: the text itself, or a file. `None` where it is no secret; that is told.
+    /// Reads the secret at `key`, inline or from a file. Reports an invalid secret and returns `None`.
     pub(super) fn secret(
         &self,
         table: &mut Reader<'a, '_>,
         key: &'static str,
         example: &str,
-    ) -> Option<At<Secret>> {
+    ) -> Option<Located<Secret>> {
         let value = table.value(key)?;
         let place = table.key_span(key);
         let example = format!("{key} = {{ file = {example:?} }}");
         let (secret, span) = match value.get_ref() {
             DeValue::String(text) => {
                 self.notes.add(
-                    Diagnostic::warning(Code::Secret, place.clone(), "a secret stands in the file itself")
-                        .help(format!("move it to a file of its own with mode 0600:  {example}")),
+                    Diagnostic::warning(Code::Secret, place.clone(), "the secret is stored inline")
+                        .help(format!("move it to a separate file with mode 0600:  {example}")),
                 );
                 (Secret::from_slice(text.as_bytes()), place)
             }
@@ -107,7 +107,7 @@ impl<'a> Compiler<'a> {
                 reference.finish();
                 let file = file?;
                 let Some(octets) = self.source.files.get(&file.value) else {
-                    let text = format!("the file {:?} did not come along", file.value);
+                    let text = format!("the file {:?} was not supplied", file.value);
                     self.notes.error(Code::File, file.span, text);
                     return None;
                 };
@@ -119,21 +119,21 @@ impl<'a> Compiler<'a> {
             self.notes.error(Code::Secret, span, "the secret is empty");
             return None;
         }
-        Some(At { value: secret, span })
+        Some(Located { value: secret, span })
     }
 
-    fn long_enough(&self, At { value: psk, span }: At<Secret>, advised: usize) -> Secret {
+    fn warn_if_short(&self, Located { value: psk, span }: Located<Secret>, advised: usize) -> Secret {
         if psk.len() < advised {
-            let text = "the secret is short: who records one IKE_AUTH can guess it";
+            let text = "the secret is short: it can be guessed offline from a recorded IKE_AUTH";
             self.notes.add(
-                Diagnostic::warning(Code::Secret, span, text).help("make one:  openssl rand -base64 32"),
+                Diagnostic::warning(Code::Secret, span, text).help("generate one:  openssl rand -base64 32"),
             );
         }
         psk
     }
 
-    /// Clients hash the characters of a password, not its octets.
-    fn password(&self, at: &At<Secret>) -> PasswordHash {
+    /// Hashes a password. Clients hash its characters, not its bytes.
+    fn password(&self, at: &Located<Secret>) -> PasswordHash {
         let text = std::str::from_utf8(at.value.as_bytes()).unwrap_or_else(|_| {
             self.notes.error(Code::Secret, at.span.clone(), "the password is not UTF-8");
             ""
@@ -145,19 +145,20 @@ impl<'a> Compiler<'a> {
         PasswordHash::of(text)
     }
 
-    /// Names that no user can come with: the domain of `CORP\anna` is taken off before anybody compares.
-    fn name_users(&self, ids: &[At<IdPattern>]) {
-        let nobodys = |id: &&At<IdPattern>| !id.value.0.bytes().all(|c| c.is_ascii_graphic() && c != b'\\');
-        for id in ids.iter().filter(nobodys) {
-            let text = format!("{:?} is no name of a user", id.value.0);
+    /// Rejects names that can never match a user. The domain of `CORP\anna` is stripped before comparison.
+    fn check_user_names(&self, ids: &[Located<IdPattern>]) {
+        let is_invalid =
+            |id: &&Located<IdPattern>| !id.value.0.bytes().all(|c| c.is_ascii_graphic() && c != b'\\');
+        for id in ids.iter().filter(is_invalid) {
+            let text = format!("{:?} is not a valid user name", id.value.0);
             let help =
-                "letters, digits and signs of ASCII; without a domain before it, which everybody may have";
+                "use printable ASCII without spaces; omit the domain prefix, which is ignored at login";
             self.notes.add(Diagnostic::error(Code::Value, id.span.clone(), text).help(help));
         }
     }
 
-    /// A connection whose peers can never authenticate is a mistake that shows only when they try.
-    pub(super) fn secrets_fit(
+    /// Warns about connections whose peers can never authenticate, which would otherwise show only when they try.
+    pub(super) fn check_secrets(
         &self,
         connections: &[(Range<usize>, Connection)],
         secrets: &[SharedSecret],
@@ -176,16 +177,16 @@ impl<'a> Compiler<'a> {
             let with_key =
                 matches!(connection.local_auth, Auth::Psk) || matches!(connection.remote_auth, Auth::Psk);
             if with_key && !secrets.iter().any(|secret| fits(&secret.ids)) {
-                warn(format!("no secret fits a peer of connection {:?}", connection.name), "psk");
+                warn(format!("no secret matches the peers of connection {:?}", connection.name), "psk");
             }
             if matches!(connection.remote_auth, Auth::Eap) && !users.iter().any(|user| fits(&user.ids)) {
-                warn(format!("no password fits a user of connection {:?}", connection.name), "eap");
+                warn(format!("no password matches the users of connection {:?}", connection.name), "eap");
             }
         }
     }
 }
 
-/// Editors end a file with a line end that is no part of the secret.
+/// Strips the trailing line ending that editors add, which is not part of the secret.
 fn without_line_end(octets: &[u8]) -> &[u8] {
     let octets = octets.strip_suffix(b"\n").unwrap_or(octets);
     octets.strip_suffix(b"\r").unwrap_or(octets)

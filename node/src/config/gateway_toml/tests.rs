@@ -1,4 +1,4 @@
-//! What a gateway.toml means, what is wrong with one, and that everything wrong is told at once.
+//! Tests for compiling `gateway.toml` and for reporting all of its errors in one pass.
 
 use crypto::Secret;
 use ipsec::policy::Ppk;
@@ -18,7 +18,7 @@ fn source(toml: &str) -> GatewaySource {
     GatewaySource { toml: toml.to_owned(), files: files.into() }
 }
 
-fn told(toml: &str) -> Vec<String> {
+fn diagnose(toml: &str) -> Vec<String> {
     let (_, diagnostics) = examine(&source(toml), 1);
     let report = Report::new("gateway.toml", toml, diagnostics);
     report
@@ -45,8 +45,8 @@ psk = { file = "branch1.psk" }
 "#;
 
 #[test]
-fn a_site_to_site_connection_with_defaults() {
-    assert_eq!(told(SITE), Vec::<String>::new());
+fn site_to_site_connection_gets_defaults() {
+    assert_eq!(diagnose(SITE), Vec::<String>::new());
     let gateway = compile(&source(SITE), 7).unwrap();
     assert_eq!(gateway.revision, 7);
     let connection = &gateway.connections[0];
@@ -63,7 +63,7 @@ fn a_site_to_site_connection_with_defaults() {
     assert_eq!((child.local_ts.len(), child.remote_ts.len()), (1, 1));
     assert_eq!((child.rekey_after_ms, child.rekey_bytes, child.strict_replay), (3_600_000, 500 << 30, false));
     assert_eq!(child.esp, modern_esp());
-    // The line end of the file is no part of the key.
+    // The file's trailing newline is not part of the key.
     assert_eq!(
         gateway.psk(&Identity::parse("branch1")).unwrap().as_bytes(),
         b"a pre-shared key of some length"
@@ -71,7 +71,7 @@ fn a_site_to_site_connection_with_defaults() {
 }
 
 #[test]
-fn a_pool_and_everything_written_out() {
+fn explicit_options_and_pool_are_read() {
     let text = r#"
 version = 1
 [pools.staff]
@@ -105,15 +105,15 @@ ids = ["*"]
 psk = "a pre-shared key in the file"
 "#;
     assert_eq!(
-        told(text),
+        diagnose(text),
         [
-            "12:10 advice: connection \"zulu\" has no dpd: a dead peer is noticed only at rekey",
-            "31:1 secret: a secret stands in the file itself",
+            "12:10 advice: connection \"zulu\" disables dpd: a dead peer is detected only at rekey",
+            "31:1 secret: the secret is stored inline",
         ]
     );
     let gateway = compile(&source(text), 1).unwrap();
     let names: Vec<_> = gateway.connections.iter().map(|connection| connection.name.as_str()).collect();
-    assert_eq!(names, ["zulu", "alpha"], "the order of the file counts");
+    assert_eq!(names, ["zulu", "alpha"], "connections keep the order of the file");
     let zulu = &gateway.connections[0];
     assert_eq!((zulu.ike.len(), zulu.unique, zulu.dpd_ms, zulu.rekey_ms), (2, Unique::Never, 0, 5_400_000));
     assert_eq!(zulu.children[0].rekey_bytes, 5 << 30);
@@ -123,9 +123,9 @@ psk = "a pre-shared key in the file"
     assert_eq!(gateway.pool("staff").unwrap().addresses.len(), 2);
 }
 
-/// What is not there yet is refused by its name, never ignored.
+/// An unimplemented option is rejected by name, never ignored.
 #[test]
-fn what_is_not_built_yet_is_refused_by_name() {
+fn unsupported_option_is_rejected_by_name() {
     let text = r#"
 version = 1
 [pools.staff]
@@ -138,24 +138,28 @@ pool   = "staff"
 [connections.staff.children.net]
 local_ts = ["10.10.0.0/24"]
 "#;
-    assert_eq!(told(text), ["8:29 not-built: auth = \"eap-peap\" is not built yet"]);
+    assert_eq!(diagnose(text), ["8:29 not-built: auth = \"eap-peap\" is not supported yet"]);
 }
 
 #[test]
-fn post_quantum_keys_are_named_by_themselves() {
+fn ppk_ids_are_separate_from_peer_identities() {
     let with = |ppk: &str, secret: &str| {
         let secret = format!("[secrets.q]\nids = [\"branch1\"]\n{secret}\n[secrets.branch1]");
         SITE.replace("[connections.branch.ch", &format!("{ppk}\n[connections.branch.ch"))
             .replace("[secrets.branch1]", &secret)
     };
     let (exact, secret) = ("ppk = { id = \"branch1\", required = true }", "ppk = { file = \"branch1.psk\" }");
-    let short = "12:16 secret: the secret is short: who records one IKE_AUTH can guess it";
-    assert_eq!(told(&with(exact, secret)), [short]);
+    let short = "12:16 secret: the secret is short: it can be guessed offline from a recorded IKE_AUTH";
+    assert_eq!(diagnose(&with(exact, secret)), [short]);
     let gateway = compile(&source(&with(exact, secret)), 1).unwrap();
     let ppk = &gateway.connections[0].ppk;
-    assert_eq!((ppk.named(), ppk.required), (Some(&b"branch1"[..]), true));
+    assert_eq!((ppk.initiator_id(), ppk.required), (Some(&b"branch1"[..]), true));
     assert!(gateway.ppk(b"branch1").is_some() && gateway.ppk(b"branch2").is_none());
-    assert_eq!((gateway.ppks.len(), gateway.secrets.len()), (1, 1), "one name for two purposes");
+    assert_eq!(
+        (gateway.ppks.len(), gateway.secrets.len()),
+        (1, 1),
+        "one name can identify both a PPK and a peer"
+    );
     assert_eq!(compile(&source(SITE), 1).unwrap().connections[0].ppk, Ppk::default());
 
     let both = format!("{secret}\npsk = {{ file = \"branch1.psk\" }}");
@@ -163,35 +167,39 @@ fn post_quantum_keys_are_named_by_themselves() {
         (
             exact.replace("branch1", "other"),
             secret,
-            "no post-quantum pre-shared key fits connection \"branch\"",
+            "no post-quantum pre-shared key matches connection \"branch\"",
         ),
-        ("ppk = { requird = true }".to_owned(), secret, "no key requird in connections.branch.ppk"),
-        ("ppk = \"branch1\"".to_owned(), secret, "a table is needed here"),
-        (exact.to_owned(), &both, "a post-quantum key has a section of its own: its ids are names of keys"),
+        ("ppk = { requird = true }".to_owned(), secret, "unknown key requird in connections.branch.ppk"),
+        ("ppk = \"branch1\"".to_owned(), secret, "expected a table"),
+        (
+            exact.to_owned(),
+            &both,
+            "a post-quantum key needs its own section, because its ids name keys, not peers",
+        ),
         (
             "ppk = { required = true }\nstart = \"always\"".to_owned(),
             secret,
             "its ppk.id does not say exactly which key is to be used",
         ),
     ] {
-        let told = told(&with(&ppk, secret));
-        assert!(told.iter().any(|told| told.contains(expected)), "{expected}: {told:#?}");
+        let messages = diagnose(&with(&ppk, secret));
+        assert!(messages.iter().any(|messages| messages.contains(expected)), "{expected}: {messages:#?}");
     }
 }
 
 #[test]
-fn who_begins_a_connection_knows_whom_to_call() {
-    let begun =
+fn initiated_connection_requires_exact_peer() {
+    let initiating =
         SITE.replace("[connections.branch.children", "start = \"always\"\n[connections.branch.children");
-    assert_eq!(told(&begun), Vec::<String>::new());
-    let connection = &compile(&source(&begun), 1).unwrap().connections[0];
+    assert_eq!(diagnose(&initiating), Vec::<String>::new());
+    let connection = &compile(&source(&initiating), 1).unwrap().connections[0];
     assert_eq!(connection.start, Start::Always);
-    assert_eq!(connection.callee().unwrap().1, Some(Identity::parse("branch1")));
-    let with_pool = begun.replace("version = 1", "version = 1\n[pools.a]\naddresses = \"10.9.0.0/16\"");
+    assert_eq!(connection.initiation_target().unwrap().1, Some(Identity::parse("branch1")));
+    let with_pool = initiating.replace("version = 1", "version = 1\n[pools.a]\naddresses = \"10.9.0.0/16\"");
     for (text, why) in [
-        (begun.replace("address = \"198.51.100.40\", ", ""), "it has no remote.address to call"),
+        (initiating.replace("address = \"198.51.100.40\", ", ""), "it has no remote.address to call"),
         (
-            begun.replace("id = \"branch1\"", "id = \"branch*\""),
+            initiating.replace("id = \"branch1\"", "id = \"branch*\""),
             "its remote.id does not say exactly who must answer, and so not which key it has",
         ),
         (
@@ -199,17 +207,17 @@ fn who_begins_a_connection_knows_whom_to_call() {
             "it has a pool, and who wants an address of it calls us",
         ),
     ] {
-        let told = told(&text);
-        assert_eq!(told.len(), 1, "{told:?}");
+        let messages = diagnose(&text);
+        assert_eq!(messages.len(), 1, "{messages:?}");
         assert!(
-            told[0].ends_with(&format!("connection \"branch\" cannot be begun from here: {why}")),
-            "{told:?}"
+            messages[0].ends_with(&format!("connection \"branch\" cannot be initiated: {why}")),
+            "{messages:?}"
         );
     }
 }
 
 #[test]
-fn every_mistake_is_told_at_once_with_its_place() {
+fn all_errors_are_reported_with_location() {
     let text = r#"version = 2
 [pools.staff]
 addresses = ["10.99.0.0/16", "10.99.3.0/24", "10.0.0.1/8"]
@@ -249,72 +257,71 @@ psk = { file = "empty.psk" }
 [conections.x]
 "#;
     assert_eq!(
-        told(text),
+        diagnose(text),
         [
-            "1:11 value: this is no version of the format that is known here",
-            "3:30 conflict: 10.99.3.0/24 is in the pool \"staff\" already",
-            "3:46 value: 10.0.0.1/8 has bits set behind its prefix",
-            "4:1 unknown-key: no key dsn in pools.staff",
-            "6:13 conflict: 10.99.128.0/24 is in the pool \"staff\" already",
+            "1:11 value: unsupported format version",
+            "3:30 conflict: 10.99.3.0/24 overlaps pool \"staff\"",
+            "3:46 value: 10.0.0.1/8 has host bits set",
+            "4:1 unknown-key: unknown key dsn in pools.staff",
+            "6:13 conflict: 10.99.128.0/24 overlaps pool \"staff\"",
             "8:1 missing: connections.branch.local has no id",
-            "9:35 value: \"pks\" is no value for auth",
-            "9:42 unknown-key: no key adress in connections.branch.remote",
+            "9:35 value: \"pks\" is not a valid value for auth",
+            "9:42 unknown-key: unknown key adress in connections.branch.remote",
             "10:11 value: \"aes256gcm16-ecp384\" has no pseudo-random function",
-            "10:33 value: aes192 is not built yet",
-            "11:10 reference: there is no [pools.stuff]",
-            "12:10 value: \"sometimes\" is no value for unique",
+            "10:33 value: aes192 is not supported yet",
+            "11:10 reference: [pools.stuff] is not defined",
+            "12:10 value: \"sometimes\" is not a valid value for unique",
             "13:10 value: a duration needs a unit",
             "14:10 value: \"4 fortnights\" is not a duration",
             "17:14 value: 10.20.0.0/33 is not a network",
             "18:23 value: rekey.after is too small",
             "18:38 value: \"lots\" is not a size",
             "19:14 missing: connections.lonely has no children",
-            "19:14 reference: no secret fits a peer of connection \"lonely\"",
-            "20:16 value: \"gw*\" is a pattern; our own identity must be exact",
-            "20:37 conflict: cert goes with auth = \"cert\"",
+            "19:14 reference: no secret matches the peers of connection \"lonely\"",
+            "20:16 value: \"gw*\" is a pattern; the local identity must be exact",
+            "20:37 conflict: cert requires auth = \"cert\"",
             "25:31 missing: connections.dynamic.children.net has no local_ts",
-            "25:31 missing: connections.dynamic.children.net has no remote_ts, and its connection no pool",
-            "27:1 value: an empty esp accepts nobody",
-            "30:16 file: the file \"gone.psk\" did not come along",
-            "32:8 conflict: \"branch1\" has a secret already, [secrets.branch1]",
-            "32:19 value: \"\" is no identity",
-            "33:16 secret: the secret is short: who records one IKE_AUTH can guess it",
+            "25:31 missing: connections.dynamic.children.net has no remote_ts, and its connection has no pool",
+            "27:1 value: esp is empty, so no proposal can match",
+            "30:16 file: the file \"gone.psk\" was not supplied",
+            "32:8 conflict: \"branch1\" already has a secret in [secrets.branch1]",
+            "32:19 value: \"\" is not a valid identity",
+            "33:16 secret: the secret is short: it can be guessed offline from a recorded IKE_AUTH",
             "36:16 secret: the secret is empty",
-            "37:2 unknown-key: no key conections here",
+            "37:2 unknown-key: unknown key conections at the top level",
         ]
     );
 }
 
 //= test IN-2
 #[test]
-fn old_clients_are_let_in_by_name_and_with_a_warning() {
+fn legacy_profile_is_opt_in_and_warns() {
     let text = SITE
         .replace(
             "[connections.branch.children",
             "ike = [\"modern\", \"legacy\"]\n[connections.branch.children",
         )
         .replace("remote_ts =", "esp = [\"legacy\", \"aes128gcm16\"]\nremote_ts =");
-    let warning =
-        "this accepts SHA-1, and for IKE a group of 1024 bits: recorded today, it may be read tomorrow";
-    assert_eq!(told(&text), [format!("6:18 weak: {warning}"), format!("9:8 weak: {warning}")]);
+    let warning = "this allows SHA-1 and, for IKE, a 1024-bit group: recorded traffic may be decrypted later";
+    assert_eq!(diagnose(&text), [format!("6:18 weak: {warning}"), format!("9:8 weak: {warning}")]);
     let connection = &compile(&source(&text), 1).unwrap().connections[0];
-    assert!(connection.takes_legacy());
+    assert!(connection.accepts_legacy());
     assert_eq!(connection.ike, [modern_ike(), ipsec::policy::suites::legacy_ike()].concat());
-    assert!(!compile(&source(SITE), 1).unwrap().connections[0].takes_legacy());
+    assert!(!compile(&source(SITE), 1).unwrap().connections[0].accepts_legacy());
 }
 
 #[test]
-fn one_slip_of_the_grammar_is_one_mistake() {
+fn syntax_error_is_reported_once() {
     let text = SITE
         .replace("ids = [\"branch1\"]", "ids = [\"branch1\"")
         .replace("auth = \"psk\" }\n[conn", "auth = \"eap-peap\" }\n[conn");
-    let told = told(&text);
-    assert_eq!(told.len(), 2, "{told:?}");
-    assert!(told[0].contains("not-built") && told[1].starts_with("11:1 syntax"), "{told:?}");
+    let messages = diagnose(&text);
+    assert_eq!(messages.len(), 2, "{messages:?}");
+    assert!(messages[0].contains("not-built") && messages[1].starts_with("11:1 syntax"), "{messages:?}");
 }
 
 #[test]
-fn no_text_makes_it_panic() {
+fn malformed_input_does_not_panic() {
     for text in [
         "",
         "=",

@@ -1,4 +1,5 @@
-//! The folders beside a `swanctl.conf`: strongSwan loads all that lies in them, and finds out what belongs together.
+//! The credential directories next to a `swanctl.conf`. strongSwan loads every file in them and matches related files
+//! itself.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,31 +9,31 @@ use crypto::certificate::{Certificate, Credential, RevocationList};
 use ipsec::policy::Identity;
 
 use crate::config::source::{CRL_LEN_MAX, FILE_LEN_MAX, read_bounded};
-use crate::config::suites::Wrong;
+use crate::config::suites::InvalidValue;
 
-/// Where private keys may lie.
-const KEYS: [&str; 4] = ["private", "rsa", "ecdsa", "pkcs8"];
-/// How many authorities may stand between a certificate and a root.
+/// Directories that may contain private keys.
+const KEY_DIRS: [&str; 4] = ["private", "rsa", "ecdsa", "pkcs8"];
+/// Maximum number of certificates in a chain built from x509ca.
 const CHAIN_MAX: usize = 8;
 
-pub struct Folders(PathBuf);
+pub struct CredentialDirs(PathBuf);
 
-/// A certificate of ours, by the names of its files.
-pub struct Found {
+/// A local certificate and its key, by file name.
+pub struct CredentialFiles {
     pub certificate: String,
     pub key: String,
-    /// The text of `certificate` and of those up to the root, where they lie in x509ca.
+    /// The PEM text of `certificate` followed by its intermediate CAs, if x509ca contains any.
     pub chain: Option<Secret>,
     pub subject: String,
 }
 
-impl Folders {
-    pub fn of(base: &Path) -> Folders {
-        Folders(base.to_owned())
+impl CredentialDirs {
+    pub fn of(base: &Path) -> CredentialDirs {
+        CredentialDirs(base.to_owned())
     }
 
-    /// A file as swanctl means it: without a path of its own it lies in its folder.
-    pub fn place(folder: &str, file: &str) -> String {
+    /// Resolves a file name as swanctl does: a relative path is relative to `folder`.
+    pub fn resolve(folder: &str, file: &str) -> String {
         if file.starts_with('/') { file.to_owned() } else { format!("{folder}/{file}") }
     }
 
@@ -45,7 +46,7 @@ impl Folders {
             .is_ok_and(|pem| Certificate::from_pem(pem.as_bytes()).is_ok_and(|all| !all.is_empty()))
     }
 
-    /// The lists in x509crl that an authority of this file has signed.
+    /// Returns the CRLs in x509crl whose issuer is a CA in the given file.
     pub fn revocations_of(&self, authority: &str) -> Vec<String> {
         let pem = self.read(authority).unwrap_or_default();
         let authorities = Certificate::from_pem(pem.as_bytes()).unwrap_or_default();
@@ -57,8 +58,8 @@ impl Folders {
         lists
     }
 
-    /// Lists in x509crl that none of these files has an authority for: they would revoke nothing.
-    pub fn lists_of_nobody(&self, authorities: &[String]) -> Vec<String> {
+    /// Returns the CRLs in x509crl whose issuer is in none of these files. They would have no effect.
+    pub fn orphaned_crls(&self, authorities: &[String]) -> Vec<String> {
         let read = |file: &String| Certificate::from_pem(self.read(file).ok()?.as_bytes()).ok();
         let known: Vec<Certificate> = authorities.iter().filter_map(read).flatten().collect();
         let mut lists = self.files("x509crl");
@@ -74,36 +75,36 @@ impl Folders {
         RevocationList::issuers_of(&octets).unwrap_or_default()
     }
 
-    /// A certificate in x509 with the key that belongs to it.
-    pub fn credential(&self, name: &str) -> Result<Found, Wrong> {
-        let certificate = Folders::place("x509", name);
+    /// Finds a certificate in x509 and its matching private key.
+    pub fn credential(&self, name: &str) -> Result<CredentialFiles, InvalidValue> {
+        let certificate = CredentialDirs::resolve("x509", name);
         let pem = self.read(&certificate).map_err(|why| {
             (
                 format!("cannot read {certificate}: {why}"),
-                "its name counts from the folder x509 beside this file".to_owned(),
+                "the path is relative to the x509 directory next to this file".to_owned(),
             )
         })?;
         let chain = Certificate::from_pem(pem.as_bytes()).map_err(|_| {
             (
-                format!("{certificate} holds no certificate in PEM"),
+                format!("{certificate} contains no PEM certificate"),
                 format!("openssl x509 -inform der -in {name} -out NEW"),
             )
         })?;
         let belongs = |file: &String| {
             self.read(file).is_ok_and(|key| Credential::from_pem(pem.as_bytes(), key.as_bytes()).is_ok())
         };
-        let key = KEYS.iter().flat_map(|folder| self.files(folder)).find(belongs).ok_or_else(|| {
-            let folders = KEYS.join(", ");
+        let key = KEY_DIRS.iter().flat_map(|folder| self.files(folder)).find(belongs).ok_or_else(|| {
+            let folders = KEY_DIRS.join(", ");
             (
-                format!("no key belongs to {certificate}"),
-                format!("it is looked for in {folders}: in PEM, without a password"),
+                format!("no private key matches {certificate}"),
+                format!("put an unencrypted PEM key in one of {folders}"),
             )
         })?;
         let subject = Identity::subject_of(&chain[0]).to_string();
-        Ok(Found { key, chain: self.chain(&pem, chain), subject, certificate })
+        Ok(CredentialFiles { key, chain: self.chain(&pem, chain), subject, certificate })
     }
 
-    /// Clients want all certificates between ours and a root; strongSwan takes them from x509ca.
+    /// Appends the intermediate CAs that clients need. Like strongSwan, takes them from x509ca.
     fn chain(&self, pem: &Secret, mut chain: Vec<Certificate>) -> Option<Secret> {
         let mut text = pem.as_bytes().to_vec();
         let own = chain.len();
@@ -132,7 +133,7 @@ impl Folders {
         (chain.len() > own).then(|| Secret::from(text))
     }
 
-    /// The files of a folder, in alphabetical order.
+    /// Lists the files of a directory in alphabetical order.
     fn files(&self, folder: &str) -> Vec<String> {
         let entries = fs::read_dir(self.0.join(folder)).into_iter().flatten().filter_map(Result::ok);
         let files = entries.filter(|entry| entry.path().is_file());

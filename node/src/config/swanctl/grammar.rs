@@ -1,8 +1,8 @@
-//! The grammar of strongSwan's settings files (strongswan.conf(5)): sections in braces, `key = value` to the end of the line,
-//! `#` comments, quoted texts, `include`, and sections that inherit from others.
+//! Parser for strongSwan's settings files (strongswan.conf(5)): sections in braces, `key = value` to the end of the
+//! line, `#` comments, quoted strings, `include`, and section inheritance.
 //!
 //! ```text
-//!   swanctl.conf + what it includes ──> Text (all files behind each other) + Section (a tree with places in that text)
+//!   swanctl.conf + includes ──> Text (all files concatenated) + Section (a tree with spans into that text)
 //! ```
 
 use std::ops::Range;
@@ -11,28 +11,28 @@ use std::path::{Path, PathBuf};
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::source::{TEXT_LEN_MAX, read_bounded};
 
-/// How many files one may include, directly or not.
+/// Maximum number of directly or indirectly included files.
 const FILES_MAX: usize = 256;
-/// How deep sections may stand in each other, and from how many one may inherit.
+/// Maximum nesting depth of sections, and maximum number of sections that one may inherit from.
 const DEPTH_MAX: usize = 16;
 const SECTIONS_MAX: usize = 20_000;
 
-/// The text of all files, behind each other in the order in which they were opened.
+/// The text of all files, concatenated in the order in which they were opened.
 #[derive(Default)]
 pub struct Text {
     pub all: String,
-    /// Where each file begins, and its name.
+    /// The start offset and name of each file.
     pub files: Vec<(usize, String)>,
 }
 
 #[derive(Clone, Default)]
 pub struct Section {
-    /// Its name, or the whole file.
+    /// The location of the section's name; empty for the root.
     pub span: Range<usize>,
-    /// In the order of the file; one that comes twice has its last value.
+    /// In file order. A repeated key keeps its last value.
     pub values: Vec<(String, Value)>,
     pub sections: Vec<(String, Section)>,
-    heirs_of: Vec<(String, Range<usize>)>,
+    inherits_from: Vec<(String, Range<usize>)>,
 }
 
 #[derive(Clone, Default)]
@@ -43,7 +43,7 @@ pub struct Value {
 }
 
 impl Section {
-    /// An empty value is none: it clears what was inherited.
+    /// Returns a key's value. An empty value counts as unset, which clears an inherited value.
     pub fn value(&self, key: &str) -> Option<&Value> {
         self.values
             .iter()
@@ -56,7 +56,7 @@ impl Section {
         self.sections.iter().find(|(known, _)| known == name).map(|(_, section)| section)
     }
 
-    /// Sections whose name begins so: `local`, `local-1`.
+    /// Iterates over the subsections whose name starts with `prefix`, such as `local` and `local-1`.
     pub fn suffixed<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a (String, Section)> {
         self.sections.iter().filter(move |(name, _)| name.starts_with(prefix))
     }
@@ -68,7 +68,7 @@ impl Section {
         }
     }
 
-    /// The section of that name, made where there is none.
+    /// Returns the named subsection, creating it if necessary.
     fn open(&mut self, name: &str, span: Range<usize>) -> &mut Section {
         let at = self.sections.iter().position(|(known, _)| known == name).unwrap_or_else(|| {
             self.sections.push((name.to_owned(), Section { span, ..Section::default() }));
@@ -77,7 +77,7 @@ impl Section {
         &mut self.sections[at].1
     }
 
-    /// What `other` has and this has not, behind what is here.
+    /// Appends the values and subsections of `other` that this section lacks.
     fn inherit(&mut self, other: &Section) {
         for (key, value) in &other.values {
             if !self.values.iter().any(|(name, _)| name == key) {
@@ -88,45 +88,45 @@ impl Section {
             let span = section.span.clone();
             let mine = self.open(name, span);
             mine.inherit(section);
-            mine.heirs_of.extend(section.heirs_of.iter().cloned());
+            mine.inherits_from.extend(section.inherits_from.iter().cloned());
         }
     }
 }
 
-/// Gives sections what they inherit.
-struct Heritage<'a> {
+/// Resolves section inheritance.
+struct InheritanceResolver<'a> {
     root: &'a Section,
-    mistakes: &'a mut Vec<Diagnostic>,
-    /// How many sections may still come out: a few lines can ask for millions.
+    diagnostics: &'a mut Vec<Diagnostic>,
+    /// Remaining budget of sections. A few lines of input could otherwise expand to millions.
     left: usize,
 }
 
-impl Heritage<'_> {
+impl InheritanceResolver<'_> {
     fn resolved(&mut self, section: &Section, depth: usize) -> Section {
         if depth == DEPTH_MAX {
             self.left = 0;
         }
         let mut whole = section.clone();
         let mut next = 0;
-        // What is inherited may inherit itself: the list grows meanwhile.
-        while let Some((path, span)) = whole.heirs_of.get(next).cloned() {
+        // Inherited sections may inherit in turn, so the list grows during the loop.
+        while let Some((path, span)) = whole.inherits_from.get(next).cloned() {
             next += 1;
             let found = path.split('.').try_fold(self.root, |section, name| section.section(name));
             match found {
                 Some(_) if next > DEPTH_MAX || self.left == 0 => {
                     let text =
                         format!("too many sections are inherited here; does {path} inherit from itself?");
-                    self.mistakes.push(Diagnostic::error(Code::Reference, span, text));
+                    self.diagnostics.push(Diagnostic::error(Code::Reference, span, text));
                     break;
                 }
                 Some(other) => {
                     whole.inherit(other);
-                    whole.heirs_of.extend(other.heirs_of.iter().cloned());
+                    whole.inherits_from.extend(other.inherits_from.iter().cloned());
                 }
                 None => {
-                    let text = format!("there is no section {path}");
-                    let help = "its name from the outermost section on, with dots";
-                    self.mistakes.push(Diagnostic::error(Code::Reference, span, text).help(help));
+                    let text = format!("section {path} is not defined");
+                    let help = "write the full dotted path, starting at the top-level section";
+                    self.diagnostics.push(Diagnostic::error(Code::Reference, span, text).help(help));
                 }
             }
         }
@@ -140,20 +140,21 @@ impl Heritage<'_> {
     }
 }
 
-/// Reads a file and all that it includes. Its own text comes with it, so that it is read once.
+/// Parses a file and its includes. The caller passes the main file's text, so that it is read only once.
 pub fn parse(path: &Path, text: String) -> (Text, Section, Vec<Diagnostic>) {
     let mut files = Files::default();
     let mut root = Section::default();
     files.parse(path, text, &mut root, 0);
-    let Files { text, mut mistakes } = files;
-    let whole = Heritage { root: &root, mistakes: &mut mistakes, left: SECTIONS_MAX }.resolved(&root, 0);
-    (text, whole, mistakes)
+    let Files { text, mut diagnostics } = files;
+    let whole = InheritanceResolver { root: &root, diagnostics: &mut diagnostics, left: SECTIONS_MAX }
+        .resolved(&root, 0);
+    (text, whole, diagnostics)
 }
 
 #[derive(Default)]
 struct Files {
     text: Text,
-    mistakes: Vec<Diagnostic>,
+    diagnostics: Vec<Diagnostic>,
 }
 
 impl Files {
@@ -167,17 +168,17 @@ impl Files {
         let mut cursor =
             Cursor { text: &text, at: 0, base, directory: path.parent().unwrap_or(Path::new("")) };
         while cursor.settings(self, into, depth) {
-            let at = cursor.place(cursor.at..cursor.at + 1);
-            self.mistake(at, "this brace closes nothing");
+            let at = cursor.absolute_span(cursor.at..cursor.at + 1);
+            self.syntax_error(at, "unmatched closing brace");
             cursor.at += 1;
         }
     }
 
-    fn mistake(&mut self, span: Range<usize>, text: impl Into<String>) {
-        self.mistakes.push(Diagnostic::error(Code::Syntax, span, text));
+    fn syntax_error(&mut self, span: Range<usize>, text: impl Into<String>) {
+        self.diagnostics.push(Diagnostic::error(Code::Syntax, span, text));
     }
 
-    /// Files that fit a pattern, in alphabetical order, as if they stood here. None is no mistake, as with swanctl.
+    /// Includes the files that match a pattern, in alphabetical order. As in swanctl, no match is not an error.
     fn include(
         &mut self,
         pattern: &str,
@@ -189,19 +190,19 @@ impl Files {
         let pattern = directory.join(pattern);
         let found = match glob::glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
-            Err(why) => return self.mistake(span, format!("no pattern of file names: {why}")),
+            Err(why) => return self.syntax_error(span, format!("invalid file name pattern: {why}")),
         };
         let paths: Vec<PathBuf> = found.filter_map(Result::ok).take(FILES_MAX + 1).collect();
         for path in paths {
             if self.text.files.len() > FILES_MAX || depth >= DEPTH_MAX {
-                return self.mistake(span, "too many files are included; does one include itself?");
+                return self.syntax_error(span, "too many files are included; does one include itself?");
             }
             let room = TEXT_LEN_MAX.saturating_sub(self.text.all.len());
             let text = read_bounded(&path, room)
                 .and_then(|octets| String::from_utf8(octets).map_err(|_| "it is not UTF-8".to_owned()));
             match text {
                 Ok(text) => self.parse(&path, text, into, depth + 1),
-                Err(why) => self.mistakes.push(Diagnostic::error(
+                Err(why) => self.diagnostics.push(Diagnostic::error(
                     Code::File,
                     span.clone(),
                     format!("cannot read {}: {why}", path.display()),
@@ -211,17 +212,17 @@ impl Files {
     }
 }
 
-/// A place in one file.
+/// A position in one file.
 struct Cursor<'a> {
     text: &'a str,
     at: usize,
-    /// Where the file begins in the text of all.
+    /// The file's start offset in the concatenated text.
     base: usize,
     directory: &'a Path,
 }
 
 impl<'a> Cursor<'a> {
-    /// Reads settings up to the end of the file or to a closing brace, which is not taken; true at a brace.
+    /// Parses settings up to the end of the file or a closing brace, which is not consumed. Returns true at a brace.
     fn settings(&mut self, files: &mut Files, into: &mut Section, depth: usize) -> bool {
         loop {
             self.skip(|c| c.is_ascii_whitespace());
@@ -231,8 +232,8 @@ impl<'a> Cursor<'a> {
                 Some('#') => self.skip(|c| c != '\n'),
                 Some(c) if is_name(c) => self.setting(files, into, depth),
                 Some(c) => {
-                    files.mistake(
-                        self.place(self.at..self.at + c.len_utf8()),
+                    files.syntax_error(
+                        self.absolute_span(self.at..self.at + c.len_utf8()),
                         format!("{c:?} is not expected here"),
                     );
                     self.skip(|c| c != '\n');
@@ -257,7 +258,7 @@ impl<'a> Cursor<'a> {
         let depth = depth + outer.len();
         if depth + usize::from(self.next() != Some('=')) > DEPTH_MAX {
             self.at = self.text.len();
-            return files.mistake(name_span, "sections stand too deep in each other");
+            return files.syntax_error(name_span, "sections are nested too deeply");
         }
         let holder = outer.iter().fold(&mut *into, |section, name| section.open(name, name_span.clone()));
         match self.next() {
@@ -271,16 +272,18 @@ impl<'a> Cursor<'a> {
                 let section = holder.open(last, name_span.clone());
                 self.references(section);
                 if self.next() != Some('{') {
-                    return files.mistake(name_span, format!("a brace is missing behind {name}"));
+                    return files.syntax_error(name_span, format!("missing opening brace after {name}"));
                 }
                 self.at += 1;
                 match self.settings(files, section, depth + 1) {
                     true => self.at += 1,
-                    false => files.mistake(name_span, format!("{name} is not closed: a brace is missing")),
+                    false => {
+                        files.syntax_error(name_span, format!("{name} is not closed: a brace is missing"))
+                    }
                 }
             }
             _ => {
-                files.mistakes.push(
+                files.diagnostics.push(
                     Diagnostic::error(Code::Syntax, name_span, format!("{name} has no value"))
                         .help(format!("write  {name} = VALUE  or  {name} {{ … }}")),
                 );
@@ -301,14 +304,14 @@ impl<'a> Cursor<'a> {
                 Some('#') => self.skip(|c| c != '\n'),
                 Some(c) if is_name(c) => {
                     let (name, span) = self.word(|c| is_name(c) || c == '.');
-                    section.heirs_of.push((name.to_owned(), span));
+                    section.inherits_from.push((name.to_owned(), span));
                 }
                 _ => return,
             }
         }
     }
 
-    /// Words and quoted texts up to the end of the line, with one space between them.
+    /// Parses words and quoted strings up to the end of the line, joined by single spaces.
     fn value(&mut self, files: &mut Files) -> Value {
         let mut parts = Vec::new();
         let mut span = self.at..self.at;
@@ -327,7 +330,7 @@ impl<'a> Cursor<'a> {
             }
             span.end = self.at;
         }
-        Value { text: parts.join(" "), span: self.place(span) }
+        Value { text: parts.join(" "), span: self.absolute_span(span) }
     }
 
     fn quoted(&mut self, files: &mut Files) -> String {
@@ -344,7 +347,7 @@ impl<'a> Cursor<'a> {
                     Some('n') => text.push('\n'),
                     Some('r') => text.push('\r'),
                     Some('t') => text.push('\t'),
-                    // A line that goes on in the next one.
+                    // Line continuation.
                     Some('\n') | None => {}
                     Some(c) => text.push(c),
                 },
@@ -352,7 +355,7 @@ impl<'a> Cursor<'a> {
             }
         }
         self.at = self.text.len();
-        files.mistake(self.place(start..start + 1), "this quotation has no end");
+        files.syntax_error(self.absolute_span(start..start + 1), "unterminated quoted string");
         text
     }
 
@@ -368,10 +371,10 @@ impl<'a> Cursor<'a> {
     fn word(&mut self, of: impl Fn(char) -> bool) -> (&'a str, Range<usize>) {
         let start = self.at;
         self.skip(of);
-        (&self.text[start..self.at], self.place(start..self.at))
+        (&self.text[start..self.at], self.absolute_span(start..self.at))
     }
 
-    fn place(&self, span: Range<usize>) -> Range<usize> {
+    fn absolute_span(&self, span: Range<usize>) -> Range<usize> {
         self.base + span.start..self.base + span.end
     }
 }

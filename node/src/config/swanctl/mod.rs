@@ -1,12 +1,12 @@
-//! `swanctl.conf`, strongSwan's own configuration, as a second way to the same model.
+//! Imports strongSwan's `swanctl.conf` by translating it to a `gateway.toml`.
 //!
 //! ```text
-//!   swanctl.conf + includes ──grammar──> Section ──keys──> what is left out, what is refused
-//!                                           └─────write──> gateway.toml + files ──> compile, as ever
+//!   swanctl.conf + includes ──grammar──> Section ──keys──> ignored and rejected keys
+//!                                           └─────write──> gateway.toml + files ──> compile
 //! ```
 //!
-//! What is replicated and shown is the gateway.toml. Its mistakes are told at the places of the swanctl.conf that they come
-//! from, but only when that could be followed as a whole.
+//! The generated `gateway.toml` is what is replicated and shown. It is validated only if the translation had no errors,
+//! and its diagnostics are mapped back to their locations in `swanctl.conf`.
 
 mod credentials;
 mod grammar;
@@ -23,7 +23,7 @@ use grammar::{Section, Text};
 
 pub use keys::table;
 
-/// `name {` opens a section there, and `[name]` does here.
+/// Detects the format: swanctl opens a section with `name {`, TOML with `[name]`.
 pub fn is_swanctl(text: &str) -> bool {
     let lines = || text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let opens = |line: &str| {
@@ -38,44 +38,44 @@ pub fn is_swanctl(text: &str) -> bool {
     lines().any(opens) && !lines().any(|line| line.starts_with('['))
 }
 
-/// Reads a swanctl.conf, what it includes, and the certificates, keys and lists beside it.
+/// Reads a `swanctl.conf`, its includes, and the certificates, keys and CRLs in the directories next to it.
 pub fn load(path: &Path, text: String) -> Loaded {
-    let (text, whole, mut mistakes) = grammar::parse(path, text);
+    let (text, whole, mut diagnostics) = grammar::parse(path, text);
     for (name, section) in &whole.sections {
-        keys::judge_section(name, section, &mut mistakes);
+        keys::check_top_level_section(name, section, &mut diagnostics);
     }
     let base = path.parent().unwrap_or(Path::new(""));
-    let written = write::gateway(&whole, base, &mut mistakes);
-    let sound = !mistakes.iter().any(Diagnostic::is_error);
+    let written = write::gateway(&whole, base, &mut diagnostics);
+    let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
     let mut source = GatewaySource { toml: written.toml, files: written.files };
     let mut gateway = None;
-    if sound {
+    if is_valid {
         let (compiled, found) = source.complete(base);
         gateway = compiled;
         let place = |diagnostic: Diagnostic| Diagnostic {
-            span: origin(&written.places, &diagnostic.span),
+            span: origin(&written.source_map, &diagnostic.span),
             ..diagnostic
         };
-        mistakes.extend(found.into_iter().map(place));
+        diagnostics.extend(found.into_iter().map(place));
     }
-    let mut told: Vec<Diagnostic> = Vec::new();
-    // What several sections inherit is said once.
-    for mistake in mistakes {
-        if !told.contains(&mistake) {
-            told.push(mistake);
+    let mut unique: Vec<Diagnostic> = Vec::new();
+    // Report a problem once even if several sections inherit it.
+    for mistake in diagnostics {
+        if !unique.contains(&mistake) {
+            unique.push(mistake);
         }
     }
     let shown = masked(&text, &whole);
-    Loaded { source, report: Report::joined(text.files, shown, told), gateway }
+    Loaded { source, report: Report::joined(text.files, shown, unique), gateway }
 }
 
-/// The place of a swanctl.conf that a piece of the gateway.toml comes from: that of the smallest piece around it.
+/// Maps a span of the generated `gateway.toml` to `swanctl.conf`, using the smallest enclosing piece.
 fn origin(places: &[(Range<usize>, Range<usize>)], span: &Range<usize>) -> Range<usize> {
     let around = places.iter().filter(|(piece, _)| piece.contains(&span.start));
     around.min_by_key(|(piece, _)| piece.len()).map_or(0..0, |(_, origin)| origin.clone())
 }
 
-/// The text with asterisks for secrets: those that were read, and what looks like one where the grammar is broken.
+/// Replaces secrets with asterisks: parsed ones, and anything that looks like one in text with syntax errors.
 fn masked(text: &Text, whole: &Section) -> String {
     const SECRETS: [&str; 2] = ["secret", "pin"];
     fn collect(section: &Section, spans: &mut Vec<Range<usize>>) {
@@ -103,7 +103,7 @@ fn masked(text: &Text, whole: &Section) -> String {
             *octet = b'*';
         }
     }
-    // A whole character was replaced, octet by octet, or none of it.
+    // Characters are replaced completely or not at all, so the result is valid UTF-8.
     String::from_utf8_lossy(&octets).into_owned()
 }
 

@@ -1,4 +1,5 @@
-//! Configurations as strongSwan's documentation shows them, what they mean here, and what is said of the rest.
+//! Tests for translating configurations from strongSwan's documentation, and for diagnostics about unsupported
+//! settings.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,7 +8,7 @@ use std::path::Path;
 use ipsec::policy::{Auth, Connection, Gateway, Unique};
 
 use super::*;
-use crate::config::gateway_toml::tests::certificates::authority::{Authority, Key};
+use crate::config::gateway_toml::tests::certificates::ca::{Ca, Key};
 
 const SITE: &str = "\
 connections {
@@ -65,7 +66,7 @@ fn loaded(files: &[(&str, &str)]) -> Loaded {
     GatewaySource::load(&dir.path().join(files[0].0)).unwrap()
 }
 
-fn told(loaded: &Loaded) -> Vec<String> {
+fn diagnose(loaded: &Loaded) -> Vec<String> {
     let line = |diagnostic| {
         let (line, column) = loaded.report.position(diagnostic);
         format!("{line}:{column} {}: {}", diagnostic.code.name(), diagnostic.text)
@@ -74,8 +75,8 @@ fn told(loaded: &Loaded) -> Vec<String> {
 }
 
 fn gateway(loaded: Loaded) -> Gateway {
-    let told = told(&loaded);
-    loaded.gateway.unwrap_or_else(|| panic!("{told:#?}\n{}", loaded.source.toml))
+    let messages = diagnose(&loaded);
+    loaded.gateway.unwrap_or_else(|| panic!("{messages:#?}\n{}", loaded.source.toml))
 }
 
 fn only(gateway: &Gateway) -> &Connection {
@@ -84,7 +85,7 @@ fn only(gateway: &Gateway) -> &Connection {
 }
 
 #[test]
-fn a_swanctl_conf_is_told_from_a_gateway_toml() {
+fn swanctl_format_is_detected() {
     for (text, is) in [
         (SITE, true),
         ("# a comment\nsecrets{\n}\n", true),
@@ -99,9 +100,12 @@ fn a_swanctl_conf_is_told_from_a_gateway_toml() {
 }
 
 #[test]
-fn site_to_site_with_keys() {
+fn site_to_site_with_psk_is_translated() {
     let loaded = loaded(&[("swanctl.conf", SITE)]);
-    assert_eq!(told(&loaded), ["3:22 advice: local_addrs is left out", "23:16 advice: mobike is left out",]);
+    assert_eq!(
+        diagnose(&loaded),
+        ["3:22 advice: local_addrs is ignored", "23:16 advice: mobike is ignored",]
+    );
     let gateway = gateway(loaded);
     let connection = only(&gateway);
     assert_eq!((connection.name.as_str(), connection.unique), ("net-net", Unique::Keep));
@@ -111,7 +115,7 @@ fn site_to_site_with_keys() {
     let child = &connection.children[0];
     assert_eq!((child.rekey_after_ms, child.rekey_bytes), (5_400_000, 500_000_000));
     assert_eq!((child.esp.len(), child.local_ts.len(), child.remote_ts.len()), (1, 1, 1));
-    // The key that names the peer counts, and our own name is none of a peer.
+    // The secret that lists the peer is used, and the local identity is not treated as a peer's.
     assert_eq!(gateway.psk(&ipsec::policy::Identity::parse("sun.example.org")).unwrap().len(), 24);
     let ids: Vec<usize> = gateway.secrets.iter().map(|secret| secret.ids.len()).collect();
     assert_eq!(ids, [1, 1]);
@@ -119,8 +123,8 @@ fn site_to_site_with_keys() {
 
 #[test]
 fn certificates_are_found_in_their_folders() {
-    let root = Authority::root("corp");
-    let middle = root.below("issuing", |_| {});
+    let root = Ca::root("corp");
+    let middle = root.intermediate("issuing", |_| {});
     let own = middle.issue("gateway", &["gw.example.org"], Key::P256);
     let other = root.issue("other", &["other.example.org"], Key::P256);
     let text = "\
@@ -181,9 +185,9 @@ secrets {
             ("private/b-gw.key", key),
         ]
     };
-    // Pools with addresses in common are one mistake more.
+    // Overlapping pools are an error.
     let both = loaded(&files(text));
-    assert!(told(&both).iter().any(|line| line.contains("is in the pool")), "{:?}", told(&both));
+    assert!(diagnose(&both).iter().any(|line| line.contains("overlaps pool")), "{:?}", diagnose(&both));
 
     let one_pool = text.replace("pools = v4\n", "\n");
     let gateway = gateway(loaded(&files(&one_pool)));
@@ -191,7 +195,7 @@ secrets {
     assert!(matches!((&staff.remote_auth, staff.unique), (Auth::Eap, Unique::Replace)));
     assert!(
         matches!(&staff.local_auth, Auth::Certificate(own) if own.chain.len() == 2),
-        "the authority between comes along"
+        "the intermediate CA is included"
     );
     assert!(matches!(&admins.remote_auth, Auth::Certificate(trust) if trust.certificates().len() == 1));
     assert_eq!(admins.remote_id.0, "C=CH, O=Example, CN=*");
@@ -202,17 +206,17 @@ secrets {
 
     let without_key = loaded(&files(text)[..5]);
     assert!(
-        told(&without_key).contains(&"3:15 file: no key belongs to x509/gw.pem".to_owned()),
+        diagnose(&without_key).contains(&"3:15 file: no private key matches x509/gw.pem".to_owned()),
         "{:?}",
-        told(&without_key)
+        diagnose(&without_key)
     );
 }
 
-/// The cases of strongSwan's quickstart: two sites, two hosts, clients without and with an address from us. What a host sends to
-/// another host's own address would have to go both through the tunnel and around it, so those two are refused.
+/// The cases of strongSwan's quickstart: site-to-site, host-to-host, and roadwarriors without and with a virtual IP.
+/// Traffic to a peer's own address would have to go both through and around the tunnel, so the middle two are rejected.
 #[test]
-fn the_cases_of_the_quickstart() {
-    let root = Authority::root("strongswanCert");
+fn quickstart_examples_are_translated_or_rejected() {
+    let root = Ca::root("strongswanCert");
     let own = root.issue("moon", &["moon.strongswan.org"], Key::P256);
     let sun = "\
 remote_addrs = 192.168.0.2
@@ -223,8 +227,8 @@ children.net-net.start_action = trap
     let theirs = "children.net-net.remote_ts = 10.2.0.0/16\n";
     for (case, lines, refused) in [
         ("site-to-site", [sun, ours, theirs], None),
-        ("host-to-host", [sun, "", ""], Some("it does not say what can be reached through it")),
-        ("roadwarrior", [ours, "", ""], Some("has no remote_ts, and its connection no pool")),
+        ("host-to-host", [sun, "", ""], Some("the child has no explicit local_ts")),
+        ("roadwarrior", [ours, "", ""], Some("has no remote_ts, and its connection has no pool")),
         ("roadwarrior with virtual IP", [ours, "pools = rw_pool", ""], None),
     ] {
         let lines = lines.concat();
@@ -238,16 +242,19 @@ children.net-net.start_action = trap
             ("x509/moonCert.pem", &own.certificate),
             ("private/moonKey.pem", &own.key),
         ]);
-        let told = told(&loaded);
-        assert_eq!(loaded.gateway.is_some(), refused.is_none(), "{case}: {told:?}");
-        assert!(refused.is_none_or(|why| told.iter().any(|line| line.contains(why))), "{case}: {told:?}");
+        let messages = diagnose(&loaded);
+        assert_eq!(loaded.gateway.is_some(), refused.is_none(), "{case}: {messages:?}");
+        assert!(
+            refused.is_none_or(|why| messages.iter().any(|line| line.contains(why))),
+            "{case}: {messages:?}"
+        );
     }
 }
 
-/// What openssl leaves there, a second file of one name, and an authority that has a section of its own.
+/// Covers an openssl serial file, two files with the same stem, and a CA with its own section.
 #[test]
-fn whatever_lies_among_the_authorities() {
-    let (corp, labs) = (Authority::root("corp"), Authority::root("labs"));
+fn x509ca_tolerates_stray_and_duplicate_files() {
+    let (corp, labs) = (Ca::root("corp"), Ca::root("labs"));
     let own = corp.issue("gw", &["gw.example.org"], Key::P256);
     let text = "\
 connections {
@@ -274,16 +281,16 @@ authorities {
         ("x509/gw.pem", &own.certificate),
         ("private/gw.key", &own.key),
     ]);
-    assert_eq!(told(&loaded), ["1:1 advice: x509ca/corp.srl is left out"]);
+    assert_eq!(diagnose(&loaded), ["1:1 advice: x509ca/corp.srl is ignored"]);
     let gateway = gateway(loaded);
     let Auth::Certificate(trusted) = &only(&gateway).remote_auth else { panic!("{gateway:?}") };
-    assert_eq!(trusted.certificates().len(), 1, "research alone");
+    assert_eq!(trusted.certificates().len(), 1, "only the research CA is trusted");
 }
 
-/// As strongSwan's own test `rw-eap-tls-only` has it, with a pool that knows its domains.
+/// Based on strongSwan's test `rw-eap-tls-only`, with split DNS domains in the pool.
 #[test]
 fn eap_tls_on_both_sides() {
-    let root = Authority::root("corp");
+    let root = Ca::root("corp");
     let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let text = "\
 connections {
@@ -318,37 +325,37 @@ pools.staff {
         ])
     };
     let both = loaded(text);
-    assert_eq!(told(&both), ["21:13 advice: subnet is left out"]);
+    assert_eq!(diagnose(&both), ["21:13 advice: subnet is ignored"]);
     let read = gateway(both);
-    assert!(only(&read).proves_itself_in_eap());
+    assert!(only(&read).allows_eap_only());
     assert_eq!(read.pools[0].domains, ["corp.example.org", "lab.example.org"]);
 
     let clients_only = gateway(loaded(&text.replacen("auth = eap-tls", "auth = pubkey", 1)));
     let connection = only(&clients_only);
-    assert!(matches!(connection.remote_auth, Auth::Tls(_)) && !connection.proves_itself_in_eap());
+    assert!(matches!(connection.remote_auth, Auth::Tls(_)) && !connection.allows_eap_only());
 
     let other = loaded(&text.replace("auth = eap-tls\n         cacerts = corp.pem", "auth = eap-mschapv2"));
-    assert!(other.gateway.is_none(), "a password would not prove the gateway: {:?}", told(&other));
+    assert!(other.gateway.is_none(), "a password does not authenticate the gateway: {:?}", diagnose(&other));
 }
 
 #[test]
-fn further_key_exchanges_and_post_quantum_keys() {
+fn additional_key_exchanges_and_ppks_are_translated() {
     let text = SITE
         .replace("mobike = no", "ppk_id = quantum\n      ppk_required = yes")
         .replace("aes128-sha256-x25519", "aes256gcm16-prfsha384-x25519-ke1_mlkem768")
         .replace("secrets {", "secrets {\n   ppk-1 {\n      id = quantum\n      secret = 0x0102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f20\n   }");
     let gateway = gateway(loaded(&[("swanctl.conf", &text)]));
     let connection = only(&gateway);
-    assert_eq!((connection.ppk.named(), connection.ppk.required), (Some(&b"quantum"[..]), true));
+    assert_eq!((connection.ppk.initiator_id(), connection.ppk.required), (Some(&b"quantum"[..]), true));
     assert_eq!(gateway.ppk(b"quantum").unwrap().len(), 32);
-    assert_eq!(gateway.secrets.len(), 2, "it is none of a peer");
-    let further = connection.ike[0].additional;
-    assert_eq!(further, ipsec::policy::AdditionalKe::first(crypto::kex::Group::MlKem768));
+    assert_eq!(gateway.secrets.len(), 2, "a PPK is not a peer secret");
+    let additional = connection.ike[0].additional;
+    assert_eq!(additional, ipsec::policy::AdditionalKe::first(crypto::kex::Group::MlKem768));
 }
 
 #[test]
-fn revocation_lists_lie_in_their_folder_or_are_fetched() {
-    let root = Authority::root("corp");
+fn crls_come_from_x509crl_and_uris() {
+    let root = Ca::root("corp");
     let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let text = "\
 connections {
@@ -385,8 +392,11 @@ authorities {
     fs::write(dir.path().join("x509crl/corp.crl"), root.revoke(&[7], (1_780_000_000, 4_000_000_000)))
         .unwrap();
     let load = || GatewaySource::load(&dir.path().join("swanctl.conf")).unwrap();
-    let told = told(&load());
-    assert!(told.len() == 1 && told[0].starts_with("19:18 file: cannot read /nowhere/corp.crl"), "{told:?}");
+    let messages = diagnose(&load());
+    assert!(
+        messages.len() == 1 && messages[0].starts_with("19:18 file: cannot read /nowhere/corp.crl"),
+        "{messages:?}"
+    );
 
     fs::write(dir.path().join("swanctl.conf"), text.replace(", file:///nowhere/corp.crl", "")).unwrap();
     let gateway = gateway(load());
@@ -396,45 +406,45 @@ authorities {
 }
 
 #[test]
-fn nothing_that_protects_is_passed_over_in_silence() {
+fn security_relevant_settings_are_never_ignored() {
     for (from, to, expected) in [
-        ("version = 2", "version = 1", "22:17 not-built: version cannot be followed"),
-        ("mobike = no", "mobike = yes\nchildless = force", "24:13 not-built: childless cannot be followed"),
-        ("rekey_time = 5400", "mode = transport", "18:20 not-built: mode cannot be followed"),
-        ("rekey_time = 5400", "ah_proposals = sha256", "18:28 not-built: ah_proposals cannot be followed"),
-        (
-            "rekey_time = 5400",
-            "rekey_tme = 5400",
-            "18:25 unknown-key: swanctl.conf has no key rekey_tme here",
-        ),
+        ("version = 2", "version = 1", "22:17 not-built: version is not supported"),
+        ("mobike = no", "mobike = yes\nchildless = force", "24:13 not-built: childless is not supported"),
+        ("rekey_time = 5400", "mode = transport", "18:20 not-built: mode is not supported"),
+        ("rekey_time = 5400", "ah_proposals = sha256", "18:28 not-built: ah_proposals is not supported"),
+        ("rekey_time = 5400", "rekey_tme = 5400", "18:25 unknown-key: unknown swanctl.conf key rekey_tme"),
         (
             "version = 2",
             "remote-2 {\nauth = psk\n}",
             "22:7 not-built: remote-2 is a second round of authentication",
         ),
-        ("198.51.100.2", "198.51.100.0/24", "4:22 not-built: peers can be held to one address, or to none"),
-        ("         id = sun.example.org", "groups = staff", "11:10 not-built: groups cannot be followed"),
-        ("aes128-sha256-x25519", "3des-sha1-modp1024", "24:19 value: 3des is too weak and is not offered"),
+        (
+            "198.51.100.2",
+            "198.51.100.0/24",
+            "4:22 not-built: peers can be restricted only to a single address",
+        ),
+        ("         id = sun.example.org", "groups = staff", "11:10 not-built: groups is not supported"),
+        ("aes128-sha256-x25519", "3des-sha1-modp1024", "24:19 value: 3des is too weak and is not supported"),
         (
             "10.2.0.0/16",
             "dynamic[tcp/80]",
-            "16:25 not-built: dynamic stands alone: for all of the address that a side has",
+            "16:25 not-built: dynamic cannot be combined with other selectors or ports",
         ),
         ("10.2.0.0/16", "10.2.0.0/33", "16:25 value: 10.2.0.0/33 is not a network"),
-        ("0sv+Nk", "0s!", "36:16 secret: the secret is not what its beginning says"),
-        ("ike-2 {", "ntlm-2 {", "36:16 not-built: secret cannot be followed"),
-        ("connections {", "conections {", "1:1 advice: nothing reads a section conections"),
+        ("0sv+Nk", "0s!", "36:16 secret: the secret does not match its encoding prefix"),
+        ("ike-2 {", "ntlm-2 {", "36:16 not-built: secret is not supported"),
+        ("connections {", "conections {", "1:1 advice: section conections is not used"),
     ] {
         assert!(SITE.contains(from), "{from}");
         let loaded = loaded(&[("swanctl.conf", &SITE.replacen(from, to, 1))]);
-        let told = told(&loaded);
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:#?}");
+        let messages = diagnose(&loaded);
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:#?}");
         assert!(loaded.gateway.is_none(), "{expected}");
     }
 }
 
 #[test]
-fn other_files_are_read_where_they_are_included() {
+fn includes_are_read_and_syntax_errors_located() {
     let (connections, secrets) = SITE.split_at(SITE.find("secrets {").unwrap());
     let files = [
         ("swanctl.conf", "include conf.d/*.conf\ninclude nothing/*\n"),
@@ -443,14 +453,14 @@ fn other_files_are_read_where_they_are_included() {
         ("conf.d/c.conf", "connections {\n net-net {\n  version = 2\n  mobik = yes\n } }\n"),
     ];
     assert_eq!(gateway(loaded(&files[..3])).connections.len(), 1);
-    let with_mistake = loaded(&files);
-    let found = with_mistake.report.diagnostics.iter().find(|found| found.is_error()).unwrap();
-    assert!(with_mistake.report.file(found).ends_with("conf.d/c.conf"));
-    assert_eq!(with_mistake.report.position(found), (4, 11));
+    let with_error = loaded(&files);
+    let found = with_error.report.diagnostics.iter().find(|found| found.is_error()).unwrap();
+    assert!(with_error.report.file(found).ends_with("conf.d/c.conf"));
+    assert_eq!(with_error.report.position(found), (4, 11));
     assert!(
-        with_mistake.report.render(false).contains("conf.d/c.conf:4:11"),
+        with_error.report.render(false).contains("conf.d/c.conf:4:11"),
         "{}",
-        with_mistake.report.render(false)
+        with_error.report.render(false)
     );
 
     for (text, expected) in [
@@ -462,20 +472,20 @@ fn other_files_are_read_where_they_are_included() {
             "a : b {\n}\nb : a {\n}\n",
             "1:5 reference: too many sections are inherited here; does b inherit from itself?",
         ),
-        ("a : c {\n}\n", "1:5 reference: there is no section c"),
+        ("a : c {\n}\n", "1:5 reference: section c is not defined"),
         ("a {\n b = 1\n", "1:1 syntax: a is not closed: a brace is missing"),
-        ("a {\n}\n}\n", "3:1 syntax: this brace closes nothing"),
+        ("a {\n}\n}\n", "3:1 syntax: unmatched closing brace"),
         ("a {\n}\nb\n", "3:1 syntax: b has no value"),
-        ("a {\n b = \"c\n}\n", "2:6 syntax: this quotation has no end"),
+        ("a {\n b = \"c\n}\n", "2:6 syntax: unterminated quoted string"),
         ("a {\n}\n= 3\n", "3:1 syntax: '=' is not expected here"),
     ] {
-        let told = told(&loaded(&[("swanctl.conf", text)]));
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:#?}");
+        let messages = diagnose(&loaded(&[("swanctl.conf", text)]));
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:#?}");
     }
 }
 
 #[test]
-fn no_drawing_shows_a_secret() {
+fn report_text_hides_secrets() {
     for text in [
         SITE.replace("0sv+Nk", "hunter2"),
         "secrets {\n ike {\n secret = hunter2\n".to_owned(),
@@ -489,7 +499,7 @@ fn no_drawing_shows_a_secret() {
 }
 
 #[test]
-fn the_table_for_people_is_the_table() {
+fn documented_key_table_is_up_to_date() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/swanctl.md");
     if std::env::var_os("PONTOON_WRITE_GOLDEN").is_some() {
         fs::write(&file, table()).unwrap();
@@ -502,8 +512,8 @@ fn the_table_for_people_is_the_table() {
 }
 
 #[test]
-fn dots_lead_no_deeper_than_braces() {
+fn dotted_keys_obey_depth_limit() {
     let text = format!("connections {{\n{}key = value\n}}\n", "a.".repeat(30_000));
-    let told = told(&loaded(&[("swanctl.conf", &text)]));
-    assert!(told.iter().any(|line| line.contains("too deep")), "{told:?}");
+    let messages = diagnose(&loaded(&[("swanctl.conf", &text)]));
+    assert!(messages.iter().any(|line| line.contains("too deep")), "{messages:?}");
 }

@@ -1,4 +1,4 @@
-//! Values of a `swanctl.conf` in gateway.toml's words. Pure.
+//! Pure functions that translate `swanctl.conf` values to `gateway.toml` syntax.
 
 use std::path::Path;
 
@@ -8,11 +8,11 @@ use crypto::Secret;
 use super::grammar::{Section, Value};
 use crate::config::networks;
 
-pub fn wants_certificate(side: &Section) -> bool {
+pub fn uses_certificate(side: &Section) -> bool {
     matches!(method(side.value("auth")), "pubkey" | "eap-tls")
 }
 
-/// Without constraints of strength: what is weak is never accepted.
+/// Returns the authentication method without strength constraints, since weak algorithms are never accepted.
 pub fn method(auth: Option<&Value>) -> &str {
     let text = auth.map_or("pubkey", |value| value.text.as_str());
     let first = text.split([':', ' ', ',']).next().unwrap_or(text);
@@ -20,13 +20,13 @@ pub fn method(auth: Option<&Value>) -> &str {
     if of_keys.iter().any(|word| first.starts_with(word)) { "pubkey" } else { first }
 }
 
-/// Any of strongSwan's words for it.
-pub fn yes(text: &str) -> bool {
+/// Returns true for any of strongSwan's spellings of true.
+pub fn is_yes(text: &str) -> bool {
     matches!(text.to_ascii_lowercase().as_str(), "yes" | "true" | "enabled" | "1")
 }
 
-/// `C=CH,O=x` and `/C=CH/O=x` as names are shown here: `C=CH, O=x`.
-pub fn distinguished(text: &str) -> String {
+/// Normalizes a distinguished name: `C=CH,O=x` and `/C=CH/O=x` become `C=CH, O=x`.
+pub fn normalize_dn(text: &str) -> String {
     if !text.contains('=') {
         return text.to_owned();
     }
@@ -34,19 +34,19 @@ pub fn distinguished(text: &str) -> String {
     text.split(separator).map(str::trim).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// `default` is strongSwan's list of what is safe, as `modern` is here.
+/// Translates a proposal list. strongSwan's `default` becomes `modern`.
 pub fn suites(text: &str) -> String {
     let words: Vec<String> =
         list(text).iter().map(|word| quoted(if *word == "default" { "modern" } else { word })).collect();
     format!("[{}]", words.join(", "))
 }
 
-/// Seconds without a unit get one.
+/// Appends the unit `s` to a bare number.
 pub fn duration(text: &str) -> String {
     if text.bytes().all(|c| c.is_ascii_digit()) { format!("{text}s") } else { text.to_owned() }
 }
 
-/// The networks of `10.3.0.0/24`, `10.3.0.7` or `10.3.0.1-10.3.0.9`, each in quotes.
+/// Converts `10.3.0.0/24`, `10.3.0.7` or `10.3.0.1-10.3.0.9` to quoted networks.
 pub fn prefixes(text: &str) -> Result<Vec<String>, (String, String)> {
     let (start, end) = match text.split_once('-') {
         Some((start, end)) => (networks::address(start.trim())?, networks::address(end.trim())?),
@@ -58,25 +58,28 @@ pub fn prefixes(text: &str) -> Result<Vec<String>, (String, String)> {
             if prefix > width {
                 return Err((
                     format!("{text} is not a network"),
-                    format!("the part after / may be 0 to {width}"),
+                    format!("the prefix length must be 0 to {width}"),
                 ));
             }
             return Ok(vec![quoted(networks::masked(address, prefix).to_string())]);
         }
     };
     networks::cover(start, end).map(|networks| networks.iter().map(quoted).collect()).ok_or_else(|| {
-        (format!("{text} is no range of addresses"), "the lower one first, both of one family".to_owned())
+        (
+            format!("{text} is not a valid address range"),
+            "write the lower address first, and use one address family".to_owned(),
+        )
     })
 }
 
-pub fn octets(text: &str) -> Option<Secret> {
+pub fn decode_secret(text: &str) -> Option<Secret> {
     let decoded = if let Some(digits) = text.strip_prefix("0x").or(text.strip_prefix("0X")) {
         let digits: Vec<u8> = digits
             .bytes()
             .map(|c| char::from(c).to_digit(16))
             .map(|digit| digit.and_then(|digit| u8::try_from(digit).ok()))
             .collect::<Option<_>>()?;
-        // An odd number of digits begins with a zero, as strongSwan reads it.
+        // As in strongSwan, an odd number of digits implies a leading zero.
         digits.rchunks(2).rev().map(|pair| pair.iter().fold(0, |octet, digit| octet << 4 | digit)).collect()
     } else if let Some(text) = text.strip_prefix("0s").or(text.strip_prefix("0S")) {
         base64::engine::general_purpose::STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()?
@@ -86,7 +89,7 @@ pub fn octets(text: &str) -> Option<Secret> {
     Some(Secret::from(decoded))
 }
 
-/// One line end is taken off the end of a file, so a secret that ends in one gets another.
+/// Appends a line ending to a secret that ends in one, because reading a secret file strips one.
 pub fn as_file(secret: Secret) -> Secret {
     match secret.as_bytes() {
         [.., b'\r' | b'\n'] => Secret::from([secret.as_bytes(), b"\r\n"].concat()),
@@ -102,7 +105,7 @@ pub fn texts(text: &str) -> String {
     format!("[{}]", list(text).iter().map(quoted).collect::<Vec<_>>().join(", "))
 }
 
-/// `strongswanCert` of `x509ca/strongswanCert.pem`.
+/// Returns the file stem: `strongswanCert` for `x509ca/strongswanCert.pem`.
 pub fn stem(file: &str) -> String {
     Path::new(file).file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }

@@ -1,4 +1,4 @@
-//! Writes what a `swanctl.conf` says as a `gateway.toml`.
+//! Generates a `gateway.toml` from a parsed `swanctl.conf`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,24 +7,24 @@ use std::path::Path;
 
 use crypto::Secret;
 
-use super::credentials::Folders;
+use super::credentials::CredentialDirs;
 use super::grammar::{Section, Value};
 use super::words::{
-    as_file, distinguished, duration, key, list, method, octets, prefixes, quoted, stem, suites, texts,
-    wants_certificate, yes,
+    as_file, decode_secret, duration, is_yes, key, list, method, normalize_dn, prefixes, quoted, stem,
+    suites, texts, uses_certificate,
 };
 use crate::config::diagnostic::{Code, Diagnostic};
 
-/// A gateway.toml, the secrets that it names as files, and which piece of it comes from where.
+/// The generated `gateway.toml`, the secret files that it references, and a source map.
 #[derive(Default)]
-pub struct Written {
+pub struct Translation {
     pub toml: String,
     pub files: BTreeMap<String, Secret>,
-    /// (octets of the gateway.toml, octets of the swanctl.conf)
-    pub places: Vec<(Range<usize>, Range<usize>)>,
+    /// Pairs of byte ranges: (in `gateway.toml`, in `swanctl.conf`).
+    pub source_map: Vec<(Range<usize>, Range<usize>)>,
 }
 
-impl Written {
+impl Translation {
     fn table(&mut self, names: &[&str], at: &Range<usize>) {
         let names: Vec<String> = names.iter().map(|name| key(name)).collect();
         self.piece(format!("\n[{}]\n", names.join(".")), at);
@@ -41,20 +41,20 @@ impl Written {
     fn piece(&mut self, piece: String, at: &Range<usize>) {
         let start = self.toml.len();
         self.toml.push_str(&piece);
-        self.places.push((start..self.toml.len(), at.clone()));
+        self.source_map.push((start..self.toml.len(), at.clone()));
     }
 }
 
-/// Everything that can be written; what cannot is noted.
-pub fn gateway(whole: &Section, base: &Path, notes: &mut Vec<Diagnostic>) -> Written {
+/// Translates as much as possible and reports the rest in `notes`.
+pub fn gateway(whole: &Section, base: &Path, notes: &mut Vec<Diagnostic>) -> Translation {
     let none = Section::default();
     let [connections, secrets, pools, authorities] =
         ["connections", "secrets", "pools", "authorities"].map(|name| whole.section(name).unwrap_or(&none));
     let mut writer = Writer {
-        out: Written::default(),
-        folders: Folders::of(base),
+        out: Translation::default(),
+        folders: CredentialDirs::of(base),
         notes,
-        ours: BTreeSet::new(),
+        local_ids: BTreeSet::new(),
         authorities: BTreeMap::new(),
     };
     writer.out.piece("version = 1\n".to_owned(), &(0..0));
@@ -62,7 +62,7 @@ pub fn gateway(whole: &Section, base: &Path, notes: &mut Vec<Diagnostic>) -> Wri
     if connections
         .sections
         .iter()
-        .any(|(_, connection)| connection.suffixed("remote").any(|(_, side)| wants_certificate(side)))
+        .any(|(_, connection)| connection.suffixed("remote").any(|(_, side)| uses_certificate(side)))
     {
         writer.authorities(authorities);
     }
@@ -74,12 +74,12 @@ pub fn gateway(whole: &Section, base: &Path, notes: &mut Vec<Diagnostic>) -> Wri
 }
 
 struct Writer<'a> {
-    out: Written,
-    folders: Folders,
+    out: Translation,
+    folders: CredentialDirs,
     notes: &'a mut Vec<Diagnostic>,
-    /// Our own identities: a shared secret lists them beside those of peers.
-    ours: BTreeSet<String>,
-    /// What the authority of a file is called.
+    /// The local identities, which a shared secret may list along with those of peers.
+    local_ids: BTreeSet<String>,
+    /// The CA name for each file.
     authorities: BTreeMap<String, String>,
 }
 
@@ -88,7 +88,7 @@ impl Writer<'_> {
         self.notes.push(Diagnostic::error(code, at.clone(), text).help(help));
     }
 
-    /// A connection may take addresses from several pools there, and from one here: then the pools become one.
+    /// Writes the pools. swanctl allows several pools per connection and `gateway.toml` only one, so they are merged.
     fn pools(&mut self, pools: &Section, connections: &Section) {
         let mut written = BTreeSet::new();
         for (_, connection) in &connections.sections {
@@ -106,7 +106,7 @@ impl Writer<'_> {
                     self.refuse(
                         Code::Reference,
                         &value.span,
-                        format!("there is no pool {name}"),
+                        format!("pool {name} is not defined"),
                         "add it to pools { … }",
                     );
                     continue;
@@ -120,7 +120,7 @@ impl Writer<'_> {
                 }
                 let all = |key| pool.value(key).into_iter().flat_map(|value| list(&value.text)).map(quoted);
                 servers.extend(all("dns"));
-                // INTERNAL_DNS_DOMAIN has no name there.
+                // swanctl has no name for INTERNAL_DNS_DOMAIN, only its number.
                 domains.extend(all("25"));
             }
             self.out.entry("addresses", &format!("[{}]", addresses.join(", ")), &place);
@@ -133,12 +133,12 @@ impl Writer<'_> {
         }
     }
 
-    /// Those that are named, and whatever else lies in x509ca.
+    /// Writes the named CAs and all others in x509ca.
     fn authorities(&mut self, authorities: &Section) {
         let mut named: Vec<(String, String, Range<usize>, Option<&Value>)> = Vec::new();
         for (name, authority) in &authorities.sections {
             if let Some(file) = authority.value("cacert").or(authority.value("file")) {
-                let file_name = Folders::place("x509ca", &file.text);
+                let file_name = CredentialDirs::resolve("x509ca", &file.text);
                 named.push((name.clone(), file_name, file.span.clone(), authority.value("crl_uris")));
             }
         }
@@ -146,10 +146,10 @@ impl Writer<'_> {
             if named.iter().any(|(_, known, ..)| *known == file) {
                 continue;
             }
-            // strongSwan goes on without it, too.
+            // strongSwan also skips such a file.
             if !self.folders.holds_certificates(&file) {
-                let text = format!("{file} is left out");
-                let help = "it holds no certificate in PEM";
+                let text = format!("{file} is ignored");
+                let help = "it contains no PEM certificate";
                 self.notes.push(Diagnostic::warning(Code::Advice, 0..0, text).help(help));
                 continue;
             }
@@ -159,12 +159,12 @@ impl Writer<'_> {
             named.push((name, file, 0..0, None));
         }
         let files: Vec<String> = named.iter().map(|(_, file, ..)| file.clone()).collect();
-        for list in self.folders.lists_of_nobody(&files) {
+        for list in self.folders.orphaned_crls(&files) {
             self.refuse(
                 Code::Conflict,
                 &(0..0),
-                format!("{list} is the list of no authority here"),
-                "its authority belongs into x509ca",
+                format!("the CRL {list} was not issued by any configured CA"),
+                "put its CA certificate in x509ca",
             );
         }
         for (name, file, at, uris) in named {
@@ -196,30 +196,30 @@ impl Writer<'_> {
         let unique = connection.value("unique");
         let at = unique.map_or(&connection.span, |value| &value.span);
         match unique.map_or("no", |value| value.text.as_str()) {
-            // An older SA goes when the client says that it knows of none.
+            // An older SA is deleted only when the client sends INITIAL_CONTACT.
             "no" => self.out.text("unique", "keep", at),
             word @ ("never" | "replace") => self.out.text("unique", word, at),
             "keep" => self.refuse(
                 Code::NotBuilt,
                 at,
-                "a second connection of a user cannot be refused",
+                "rejecting a user's second connection is not supported",
                 "write  unique = replace  or  unique = no",
             ),
             word => self.refuse(
                 Code::Value,
                 at,
-                format!("{word:?} is no value for unique"),
+                format!("{word:?} is not a valid value for unique"),
                 "never, no, keep or replace",
             ),
         }
-        for (there, here) in [("dpd_delay", "dpd"), ("rekey_time", "rekey")] {
-            if let Some(time) = connection.value(there) {
-                self.out.text(here, &duration(&time.text), &time.span);
+        for (swanctl_key, toml_key) in [("dpd_delay", "dpd"), ("rekey_time", "rekey")] {
+            if let Some(time) = connection.value(swanctl_key) {
+                self.out.text(toml_key, &duration(&time.text), &time.span);
             }
         }
         self.ppk(connection);
         self.start(connection);
-        // Where a gateway proves itself by EAP too, it does it by nothing else.
+        // A gateway that authenticates through EAP uses no other method.
         let by_eap = |side: &&(String, Section)| method(side.1.value("auth")) == "eap-tls";
         if let Some((_, side)) = connection.suffixed("local").find(by_eap) {
             self.out.entry("eap_only", "true", &side.span);
@@ -239,13 +239,13 @@ impl Writer<'_> {
             Some(id) => self.identity(id),
             None => Some("*".to_owned()),
         };
-        let required = required.is_some_and(|required| yes(&required.text));
+        let required = required.is_some_and(|required| is_yes(&required.text));
         if let Some(id) = id {
             self.out.entry("ppk", &format!("{{ id = {}, required = {required} }}", quoted(id)), &at);
         }
     }
 
-    /// Whether we call the peer: there each child says so, here the connection does.
+    /// Writes `start`. swanctl sets this per child, `gateway.toml` per connection.
     fn start(&mut self, connection: &Section) {
         let children =
             connection.section("children").map(|children| children.sections.as_slice()).unwrap_or_default();
@@ -262,7 +262,7 @@ impl Writer<'_> {
                     _ => self.refuse(
                         Code::Value,
                         &value.span,
-                        format!("{word:?} is no action"),
+                        format!("{word:?} is not a valid action"),
                         "none, trap or start",
                     ),
                 }
@@ -289,7 +289,7 @@ impl Writer<'_> {
                     None => self.refuse(
                         Code::Missing,
                         &side.span,
-                        "it does not say who we are",
+                        "the local section has no identity",
                         "add  id = gw.example.org",
                     ),
                 }
@@ -300,13 +300,13 @@ impl Writer<'_> {
                     return self.refuse(
                         Code::Missing,
                         &side.span,
-                        "it names no certificate",
+                        "the local section has no certificate",
                         "add  certs = gw.pem",
                     );
                 };
                 let names = list(&certs.text);
                 if names.len() > 1 {
-                    let text = "only the first certificate is shown";
+                    let text = "only the first certificate is used";
                     self.notes.push(Diagnostic::warning(Code::Advice, certs.span.clone(), text));
                 }
                 match self.folders.credential(names.first().copied().unwrap_or_default()) {
@@ -325,14 +325,14 @@ impl Writer<'_> {
             _ => self.refuse(
                 Code::Value,
                 &at,
-                "a gateway proves itself by a key or a certificate",
+                "the gateway must authenticate with a pre-shared key or a certificate",
                 "psk, pubkey or eap-tls",
             ),
         }
     }
 
     fn own_id(&mut self, id: &str, at: &Range<usize>) {
-        self.ours.insert(id.to_ascii_lowercase());
+        self.local_ids.insert(id.to_ascii_lowercase());
         self.out.text("id", id, at);
     }
 
@@ -344,11 +344,13 @@ impl Writer<'_> {
         match method(auth) {
             "pubkey" => self.out.text("auth", "cert", &at),
             method if method == "psk" || method.starts_with("eap-") => self.out.text("auth", method, &at),
-            "eap" => self.refuse(Code::Value, &at, "any method of EAP is too many", "name one: eap-mschapv2"),
+            "eap" => {
+                self.refuse(Code::Value, &at, "a specific EAP method is required", "name one: eap-mschapv2")
+            }
             _ => self.refuse(
                 Code::Value,
                 &at,
-                "peers cannot prove themselves so",
+                "this authentication method is not supported for peers",
                 "psk, pubkey, eap-tls or eap-mschapv2",
             ),
         }
@@ -364,31 +366,32 @@ impl Writer<'_> {
                 Err(_) => self.refuse(
                     Code::NotBuilt,
                     &addresses.span,
-                    "peers can be held to one address, or to none",
+                    "peers can be restricted only to a single address",
                     "write one address, or %any",
                 ),
             }
         }
-        if let Some(revocation) = side.value("revocation").filter(|_| wants_certificate(side)) {
+        if let Some(revocation) = side.value("revocation").filter(|_| uses_certificate(side)) {
             self.out.text("revocation", &revocation.text, &revocation.span);
         }
         if let Some(authority) = side.value("cacerts") {
             match list(&authority.text).as_slice() {
                 [file] => {
-                    let name = self.authorities.get(&Folders::place("x509ca", file)).cloned();
+                    let name = self.authorities.get(&CredentialDirs::resolve("x509ca", file)).cloned();
                     self.out.text("authority", &name.unwrap_or_else(|| stem(file)), &authority.span);
                 }
                 _ => self.refuse(
                     Code::NotBuilt,
                     &authority.span,
-                    "peers can have one authority of their own",
+                    "cacerts supports only one file",
                     "put the certificates into one file",
                 ),
             }
         }
     }
 
-    /// One proof a side is all there is: with another the peer would have to show more, or less.
+    /// Returns a side's single authentication round. Multiple rounds are rejected, since dropping one would change what
+    /// the peer must prove.
     fn only_round<'s>(&mut self, connection: &'s Section, prefix: &'s str) -> Option<&'s Section> {
         let rounds: Vec<&(String, Section)> = connection.suffixed(prefix).collect();
         match rounds.as_slice() {
@@ -398,7 +401,7 @@ impl Writer<'_> {
                 self.refuse(
                     Code::Missing,
                     &connection.span,
-                    format!("it has no section {prefix}"),
+                    format!("the connection has no {prefix} section"),
                     format!("add  {example}"),
                 );
                 None
@@ -408,7 +411,7 @@ impl Writer<'_> {
                     Code::NotBuilt,
                     &second.span,
                     format!("{name} is a second round of authentication"),
-                    "there is one on each side",
+                    "only one round per side is supported",
                 );
                 None
             }
@@ -422,8 +425,8 @@ impl Writer<'_> {
                 self.refuse(
                     Code::NotBuilt,
                     &value.span,
-                    "dynamic stands alone: for all of the address that a side has",
-                    "write the networks",
+                    "dynamic cannot be combined with other selectors or ports",
+                    "list the networks explicitly",
                 );
             }
         }
@@ -432,7 +435,7 @@ impl Writer<'_> {
             None => self.refuse(
                 Code::Missing,
                 &child.span,
-                "it does not say what can be reached through it",
+                "the child has no explicit local_ts",
                 "add  local_ts = 10.10.0.0/24",
             ),
         }
@@ -471,13 +474,13 @@ impl Writer<'_> {
                 secret.values.iter().filter(|(key, _)| key.starts_with("id")).map(|(_, id)| id).collect();
             let all: Vec<String> = given.iter().filter_map(|id| self.identity(id)).collect();
             let peers: Vec<&String> =
-                all.iter().filter(|id| !self.ours.contains(&id.to_ascii_lowercase())).collect();
+                all.iter().filter(|id| !self.local_ids.contains(&id.to_ascii_lowercase())).collect();
             let ids: Vec<String> = match (all.is_empty(), peers.is_empty(), key) {
                 (true, _, "eap") => {
                     self.refuse(
                         Code::Missing,
                         &secret.span,
-                        format!("{name} does not say whose password it is"),
+                        format!("{name} has no user id"),
                         "add  id = NAME",
                     );
                     continue;
@@ -486,11 +489,11 @@ impl Writer<'_> {
                 (_, true, _) | (.., "ppk") => all.iter().map(quoted).collect(),
                 _ => peers.into_iter().map(quoted).collect(),
             };
-            let Some(octets) = octets(&value.text) else {
+            let Some(octets) = decode_secret(&value.text) else {
                 self.refuse(
                     Code::Secret,
                     &value.span,
-                    "the secret is not what its beginning says",
+                    "the secret does not match its encoding prefix",
                     "0x and hexadecimal digits, 0s and Base64, or text",
                 );
                 continue;
@@ -504,7 +507,7 @@ impl Writer<'_> {
         }
     }
 
-    /// An identity as swanctl writes it, in gateway.toml's words.
+    /// Translates a swanctl identity to `gateway.toml` syntax.
     fn identity(&mut self, value: &Value) -> Option<String> {
         let text = value.text.as_str();
         let kind =
@@ -513,18 +516,18 @@ impl Writer<'_> {
             ("%any" | "%any6" | "*", _) => Some("*".to_owned()),
             (_, Some((_, rest))) if rest.starts_with(['^', '#']) => None,
             (_, Some(("fqdn" | "dns", name))) => Some(format!("@{name}")),
-            (_, Some(("rfc822" | "email" | "userfqdn" | "asn1dn", name))) => Some(distinguished(name)),
+            (_, Some(("rfc822" | "email" | "userfqdn" | "asn1dn", name))) => Some(normalize_dn(name)),
             (_, Some(_)) => None,
             (text, None) if text.starts_with("@#") => None,
             (text, None) if text.starts_with("@@") => Some(text[2..].to_owned()),
-            (text, None) => Some(distinguished(text)),
+            (text, None) => Some(normalize_dn(text)),
         };
         if read.is_none() {
             self.refuse(
                 Code::NotBuilt,
                 &value.span,
-                "identities of this form are not read",
-                "a name, user@host, an address or a distinguished name; * stands for anything",
+                "this identity format is not supported",
+                "a name, user@host, an address or a distinguished name; * is a wildcard",
             );
         }
         read

@@ -1,8 +1,9 @@
 //! The cluster side of `config diff`, `apply` and `rollback`: checks a configuration against every live node, counts
 //! the tunnels that it affects, and confirms after the commit that every live node enforces it.
 //!
-//! A node of an older release neither describes its host nor names the revision that it enforces. It is checked against
-//! the limits of that release, it confirms by answering at all, and its revoked tunnels are terminated from here.
+//! A node of an older release reports neither its host nor the revision that it enforces. It is checked against the
+//! limits of that release, any response from it counts as confirmation, and its revoked tunnels are terminated from
+//! here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,45 +23,47 @@ use crate::cluster::stats::{Figures, Wanted};
 use crate::config::active::conflicts;
 use crate::config::active::conflicts::Conflict;
 use crate::config::{self, GatewaySource};
-use crate::control::{Answer, Backend};
+use crate::control::{Backend, ControlResult};
 use crate::daemon::Daemon;
 use crate::daemon::commands::name_of;
-use crate::error::{Exit, Fault};
+use crate::error::{Exit, UserError};
 
-/// How long live nodes may take to enforce a committed revision.
-const ENFORCED_WITHIN: Duration = Duration::from_secs(3);
+/// Time allowed for live nodes to enforce a committed revision.
+const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long nodes of an older release get to terminate revoked tunnels, and how many requests run at a time.
-const TERMINATED_WITHIN: Duration = Duration::from_secs(2);
-const TERMINATIONS_AT_ONCE: usize = 16;
+/// Timeout and concurrency limit for terminating revoked tunnels on nodes of an older release.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_TERMINATIONS_MAX: usize = 16;
 
 impl Daemon {
-    /// What applying `source` would do. Changes nothing.
-    pub(crate) async fn preview(&self, source: GatewaySource) -> Answer<ConfigPreview> {
+    /// Reports what applying `source` would do, without changing anything.
+    pub(crate) async fn preview(&self, source: GatewaySource) -> ControlResult<ConfigPreview> {
         let cluster = self.member()?;
         let wanted = Wanted { host: true, ..Wanted::default() };
-        let nodes = stats::gather(&cluster, &self.asks, &wanted, stats::WITHIN).await;
-        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.calendar.utc());
+        let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
+        let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
         let preview = tokio::task::spawn_blocking(move || {
-            let new = config::compile(&source, 0).map_err(|found| config::refusal(&found))?;
+            let new = config::compile(&source, 0).map_err(|found| config::rejection_error(&found))?;
             Ok(ConfigPreview {
                 impact: impact(&state, &old, &new, utc),
                 conflicts: new_conflicts(&state, &nodes, &old, &new),
             })
         });
-        preview.await.map_err(|error| Fault::failed("the configuration could not be checked").why(error))?
+        preview
+            .await
+            .map_err(|error| UserError::failed("the configuration could not be checked").why(error))?
     }
 
     /// Waits until every live node enforces `revision`, which was committed at log index `index`.
-    pub(crate) async fn confirm(&self, cluster: &Cluster, revision: u64, index: u64) -> Answer<()> {
+    pub(crate) async fn confirm(&self, cluster: &Cluster, revision: u64, index: u64) -> ControlResult<()> {
         let state = cluster.state();
         let probe = Wanted::default();
-        let live = stats::gather(cluster, &self.asks, &probe, stats::WITHIN).await;
+        let live = stats::gather(cluster, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
         let wanted = Wanted { applied: index, ..Wanted::default() };
-        let confirmed = stats::gather_from(live.into_keys(), &self.asks, &wanted, ENFORCED_WITHIN).await;
+        let confirmed = stats::gather_from(live.into_keys(), &self.rpc, &wanted, ENFORCE_TIMEOUT).await;
         // A node that has failed in the meantime is not live; it decides at its next start.
         let silent = state.members().iter().map(|member| member.id).filter(|id| !confirmed.contains_key(id));
-        let late = stats::gather_from(silent, &self.asks, &probe, stats::WITHIN).await;
+        let late = stats::gather_from(silent, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
 
         let (mut exit, mut problems) = (Exit::TimedOut, Vec::new());
         let (mut upgraded, mut has_older) = (BTreeSet::new(), false);
@@ -75,25 +78,27 @@ impl Daemon {
                     exit = Exit::Failed;
                     problems.push(format!("{name}: {problem}"));
                 }
-                (_, None) => problems.push(format!("{name}: not confirmed within {ENFORCED_WITHIN:?}")),
+                (_, None) => problems.push(format!("{name}: not confirmed within {ENFORCE_TIMEOUT:?}")),
             }
         }
-        let left =
+        let remaining =
             if has_older { self.terminate_elsewhere(&upgraded, &cluster.state(), revision).await } else { 0 };
-        if left > 0 {
+        if remaining > 0 {
             problems.push(format!(
-                "{left} revoked SAs remain on nodes of an older release; drain or upgrade those nodes"
+                "{remaining} revoked SAs remain on nodes of an older release; drain or upgrade those nodes"
             ));
         }
         if problems.is_empty() {
             return Ok(());
         }
-        let fault =
-            Fault::new(exit, format!("revision {revision} is committed, but not in force on all live nodes"));
-        let fault = fault.why(problems.join("\n")).attempt("pontoon status   (on the nodes named above)");
+        let error = UserError::new(
+            exit,
+            format!("revision {revision} is committed, but not in force on all live nodes"),
+        );
+        let error = error.why(problems.join("\n")).hint("pontoon status   (on the nodes named above)");
         Err(match revision - 1 {
-            0 => fault,
-            previous => fault.attempt(format!("pontoon config rollback {previous}")),
+            0 => error,
+            previous => error.hint(format!("pontoon config rollback {previous}")),
         })
     }
 
@@ -107,7 +112,7 @@ impl Daemon {
         let mut revoked = Vec::new();
         for record in state.records() {
             if state.segment(record.segment()).owner.is_none_or(|owner| !upgraded.contains(&owner.node)) {
-                match admission::deletion(&gateway, record, self.calendar.utc()) {
+                match admission::deletion(&gateway, record, self.clock.utc()) {
                     Some(Deletion::Ike(_)) => revoked.push(SaRef::Ike(record.spi)),
                     Some(Deletion::Children(children)) => {
                         revoked.extend(children.into_iter().map(SaRef::Child))
@@ -116,20 +121,21 @@ impl Daemon {
                 }
             }
         }
-        let mut left = revoked.len();
+        let mut remaining = revoked.len();
         let requests = futures_util::stream::iter(revoked).map(|sa| self.terminate(sa));
-        let ended =
-            requests.buffer_unordered(TERMINATIONS_AT_ONCE).take_until(tokio::time::sleep(TERMINATED_WITHIN));
+        let ended = requests
+            .buffer_unordered(CONCURRENT_TERMINATIONS_MAX)
+            .take_until(tokio::time::sleep(TERMINATE_TIMEOUT));
         let mut ended = std::pin::pin!(ended);
         while let Some(result) = ended.next().await {
-            left -= usize::from(result.err().is_none_or(|fault| fault.exit == Exit::NotFound));
+            remaining -= usize::from(result.err().is_none_or(|error| error.exit == Exit::NotFound));
         }
-        left
+        remaining
     }
 }
 
-/// The conflicts of `new` on `nodes`, each with the names of its nodes. A conflict that is not fatal and that `old` has
-/// too is left out: it must not block an unrelated change, such as a revocation.
+/// Returns the conflicts of `new` on `nodes`, each with the names of the affected nodes. Non-fatal conflicts that `old`
+/// also has are omitted: they must not block an unrelated change, such as a revocation.
 fn new_conflicts(
     state: &State,
     nodes: &BTreeMap<NodeId, Figures>,

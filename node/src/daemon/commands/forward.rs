@@ -1,8 +1,7 @@
-//! Commands that only the owner of an SA or of a connection can carry out, on their way there from the node that was asked.
+//! Forwards admin commands to the node that owns the SA or connection.
 //!
-//! A command travels as the control protocol has it, and comes back as the answer of the owner's daemon, so that a
-//! refusal reads the same wherever it was asked for. It is relayed once: when the owner has changed meanwhile, the
-//! administrator is told so.
+//! The command and its result use the control protocol's encoding, so an error reads the same on every node. A command
+//! is forwarded only once: if the owner has changed meanwhile, the administrator gets an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +11,13 @@ use raft::state::NodeId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::cluster::rpc::Topic;
-use crate::control::{Answer, Call, answer};
+use crate::cluster::rpc::Method;
+use crate::control::{Call, ControlResult, execute_call};
 use crate::daemon::Daemon;
-use crate::error::Fault;
+use crate::error::UserError;
 
-/// The tool gives up earlier; the work goes on.
-const WITHIN: Duration = Duration::from_secs(30);
+/// The CLI times out earlier; the command keeps running.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Asked {
@@ -29,52 +28,54 @@ struct Asked {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Answered {
-    /// JSON: `{"Ok": document}` or `{"Err": fault}`.
+    /// JSON: `{"Ok": document}` or `{"Err": error}`.
     #[prost(bytes = "vec", tag = "1")]
     answer: Vec<u8>,
 }
 
 impl Daemon {
-    /// Has `owner` carry out a command.
-    pub async fn relay<T: DeserializeOwned>(&self, owner: NodeId, call: Call) -> Answer<T> {
-        let failed =
-            |why: String| Fault::failed("its owner has not carried it out").why(why).attempt("pontoon sas");
+    /// Executes a command on `owner`.
+    pub async fn forward<T: DeserializeOwned>(&self, owner: NodeId, call: Call) -> ControlResult<T> {
+        let failed = |why: String| {
+            UserError::failed("the owning node did not execute the command").why(why).hint("pontoon sas")
+        };
         let call = serde_json::to_vec(&call).map_err(|error| failed(error.to_string()))?;
-        let answered: Result<Answered, _> =
-            self.asks.ask(owner, Topic::Command, &Asked { call }, WITHIN).await;
-        let answer = answered.map_err(|error| failed(error.to_string()))?.answer;
-        let answer: Answer<T> = serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?;
+        let response: Result<Answered, _> =
+            self.rpc.call(owner, Method::Command, &Asked { call }, FORWARD_TIMEOUT).await;
+        let answer = response.map_err(|error| failed(error.to_string()))?.answer;
+        let answer: ControlResult<T> =
+            serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?;
         answer
     }
 
-    /// Carries out what other nodes relay, from now on.
-    pub fn serve_relayed(self: &Arc<Self>) {
+    /// Registers the handler for commands forwarded by other nodes.
+    pub fn serve_forwarded(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.asks.on(Topic::Command, move |_, asked: Asked| {
+        self.rpc.register(Method::Command, move |_, request: Asked| {
             let daemon = daemon.clone();
             async move {
-                let answer = match (serde_json::from_slice(&asked.call), daemon.upgrade()) {
-                    (Ok(call), Some(daemon)) => daemon.carry_out(call).await,
-                    _ => Err(Fault::failed("this node does not understand the command")),
+                let answer = match (serde_json::from_slice(&request.call), daemon.upgrade()) {
+                    (Ok(call), Some(daemon)) => daemon.execute_forwarded(call).await,
+                    _ => Err(UserError::failed("this node does not understand the command")),
                 };
-                // A document of text keys and numbers: there is nothing in it that JSON cannot say.
+                // Serialization cannot fail: the document has only string keys and plain values.
                 Answered { answer: serde_json::to_vec(&answer).unwrap_or_default() }
             }
         });
     }
 
-    async fn carry_out(&self, call: Call) -> Answer<Value> {
+    async fn execute_forwarded(&self, call: Call) -> ControlResult<Value> {
         let (serves, what) = match &call {
             Call::Terminate { sa } | Call::Rekey { sa } => (self.serves(*sa), sa.to_string()),
             Call::Initiate { connection } => {
-                (self.routes.to(Segment::of_connection(connection)).is_some(), connection.clone())
+                (self.mailboxes.get(Segment::of_connection(connection)).is_some(), connection.clone())
             }
-            _ => return Err(Fault::failed("that command is not relayed")),
+            _ => return Err(UserError::failed("this command cannot be forwarded")),
         };
         if !serves {
-            return Err(Fault::failed(format!("the owner of {what} has just changed")).attempt("try again"));
+            return Err(UserError::failed(format!("the owner of {what} has just changed")).hint("try again"));
         }
-        answer(self, call).await
+        execute_call(self, call).await
     }
 }
 
@@ -93,10 +94,10 @@ mod tests {
         let old = golden::same("asks/command.v1.bin", &Asked { call }.encode_to_vec());
         let call: Call = serde_json::from_slice(&Asked::decode(&old[..]).unwrap().call).unwrap();
         assert!(matches!(call, Call::Rekey { sa: SaRef::Ike(Spi(0x0700_0000_0000_0001)) }));
-        let answer: Answer<()> = Err(Fault::not_found("no SA").attempt("pontoon sas"));
-        let answered = Answered { answer: serde_json::to_vec(&answer).unwrap() };
-        let old = golden::same("asks/command-answer.v1.bin", &answered.encode_to_vec());
-        let read = serde_json::from_slice::<Answer<()>>(&Answered::decode(&old[..]).unwrap().answer);
+        let answer: ControlResult<()> = Err(UserError::not_found("no SA").hint("pontoon sas"));
+        let response = Answered { answer: serde_json::to_vec(&answer).unwrap() };
+        let old = golden::same("asks/command-answer.v1.bin", &response.encode_to_vec());
+        let read = serde_json::from_slice::<ControlResult<()>>(&Answered::decode(&old[..]).unwrap().answer);
         assert_eq!(read.unwrap(), answer);
     }
 }

@@ -1,6 +1,6 @@
-//! `pontoon initiate`: the owner of a connection's segment begins it, whichever node is asked.
+//! `pontoon initiate`: the owner of the connection's segment initiates it, whichever node receives the command.
 
-use ipsec::ike::Caller;
+use ipsec::ike::StartTrigger;
 use ipsec::policy::Identity;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::Segment;
@@ -8,45 +8,47 @@ use raft::state::State;
 use tokio::sync::oneshot;
 
 use crate::api;
-use crate::control::{Answer, Call};
+use crate::control::{Call, ControlResult};
 use crate::daemon::Daemon;
 use crate::daemon::commands::name_of;
-use crate::error::Fault;
+use crate::error::UserError;
 use crate::observe::Event;
 use crate::segment::Message;
 use crate::segment::view::sas_of;
 
 impl Daemon {
-    /// Returns when it is up, or has failed once.
-    pub async fn begin_connection(&self, connection: String) -> Answer<api::Initiated> {
+    /// Initiates a connection, and waits until it is established or the first attempt fails.
+    pub async fn initiate_connection(&self, connection: String) -> ControlResult<api::Initiated> {
         let cluster = self.member()?;
-        let peer = self.callee_of(&connection)?;
+        let peer = self.remote_identity(&connection)?;
         let (segment, state) = (Segment::of_connection(&connection), cluster.state());
-        let Some(mailbox) = self.routes.to(segment) else {
+        let Some(mailbox) = self.mailboxes.get(segment) else {
             let owner = state.segment(segment).owner.map(|owner| owner.node);
             let Some(owner) = owner.filter(|owner| *owner != cluster.node()) else {
-                return Err(Fault::no_quorum(format!("nobody serves segment {segment} at the moment"))
-                    .attempt("pontoon segments"));
+                return Err(UserError::no_quorum(format!(
+                    "segment {segment} is not currently served by any node"
+                ))
+                .hint("pontoon segments"));
             };
-            return self.relay(owner, Call::Initiate { connection }).await;
+            return self.forward(owner, Call::Initiate { connection }).await;
         };
-        let was_up = up(&state, &connection, peer.as_ref()).is_some();
+        let was_up = established_sa(&state, &connection, peer.as_ref()).is_some();
         let mut events = self.observe.events().follow();
-        let (answer, taken) = oneshot::channel();
+        let (answer, accepted) = oneshot::channel();
         let start = Message::Start {
             connection: connection.clone(),
-            caller: Caller::Administrator,
+            caller: StartTrigger::Administrator,
             answer: Some(answer),
         };
         mailbox.send(start).await;
-        if taken.await != Ok(true) {
+        if accepted.await != Ok(true) {
             return Err(
-                Fault::failed(format!("the owner of {connection} has just changed")).attempt("try again")
+                UserError::failed(format!("the owner of {connection} has just changed")).hint("try again")
             );
         }
         loop {
             let state = cluster.state();
-            if let Some(record) = up(&state, &connection, peer.as_ref()) {
+            if let Some(record) = established_sa(&state, &connection, peer.as_ref()) {
                 let owner = state.segment(record.segment()).owner;
                 return Ok(api::Initiated {
                     peer_id: record.peer_id.to_string(),
@@ -62,34 +64,38 @@ impl Daemon {
                         && *failed == connection
                     {
                         let told = notify.as_ref().map_or(String::new(), |notify| format!(": {notify}"));
-                        return Err(Fault::failed(format!("{connection} does not come up"))
+                        return Err(UserError::failed(format!("cannot establish {connection}"))
                             .why(format!("{why}{told}"))
-                            .attempt("pontoon events"));
+                            .hint("pontoon events"));
                     }
                 }
-                // Some were lost: the state tells.
+                // Events were lost; check the state again.
                 Some(Err(_)) => {}
-                None => return Err(Fault::failed("this node stops")),
+                None => return Err(UserError::failed("this node is stopping")),
             }
         }
     }
 
-    fn callee_of(&self, connection: &str) -> Answer<Option<Identity>> {
+    fn remote_identity(&self, connection: &str) -> ControlResult<Option<Identity>> {
         let gateway = self.gateway.load();
         let known = gateway.connection(connection).ok_or_else(|| {
-            Fault::not_found(format!("there is no connection {connection}")).attempt("pontoon config show")
+            UserError::not_found(format!("there is no connection {connection}")).hint("pontoon config show")
         })?;
-        let callee = known.callee().map_err(|why| {
-            Fault::failed(format!("{connection} cannot be begun from here"))
+        let callee = known.initiation_target().map_err(|why| {
+            UserError::failed(format!("{connection} cannot be initiated by this gateway"))
                 .why(why)
-                .attempt("remote = { address = \"198.51.100.40\", id = \"branch1\", … }   (in gateway.toml)")
+                .hint("remote = { address = \"198.51.100.40\", id = \"branch1\", … }   (in gateway.toml)")
         });
         callee.map(|(_, peer)| peer)
     }
 }
 
-/// The IKE SA of a connection, whoever has begun it.
-fn up<'a>(state: &'a State, connection: &'a str, peer: Option<&Identity>) -> Option<&'a IkeRecord> {
+/// Returns a connection's established IKE SA, whichever side initiated it.
+fn established_sa<'a>(
+    state: &'a State,
+    connection: &'a str,
+    peer: Option<&Identity>,
+) -> Option<&'a IkeRecord> {
     let mut sas = sas_of(state, connection, peer).map(|record| &**record);
     sas.find(|record| record.phase == Phase::Established && !state.stale().has_ike(record.spi))
 }

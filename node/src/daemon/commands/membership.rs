@@ -1,10 +1,10 @@
-//! The cluster grows and shrinks: join tokens, this node's own join, the removal of a dead member.
+//! Membership commands: creating join tokens, joining a cluster, and removing a dead member.
 //!
 //! ```text
-//!   join   key on disk ─> ask (again while it may help) ─> directory bound ─> lives as a member; learner, then voter
+//!   join   key on disk ─> request (retried on transient errors) ─> directory bound ─> member: learner, then voter
 //! ```
 //!
-//! A join that was cut off anywhere goes on when it is asked for again; what the cluster has of it stays the same node.
+//! An interrupted join resumes when the command is repeated, and the node keeps its identity in the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use ipsec::types::Millis;
 use raft::Cluster;
-use raft::join::{Applicant, Door, JoinError, JoinToken, RefusalKind};
+use raft::join::{Applicant, JoinError, JoinServer, JoinToken, RefusalKind};
 use raft::state::{Command, CreateToken, NodeId, State, Suffrage};
 use raft::store::Peer;
 
@@ -21,48 +21,53 @@ use crate::api::Vote;
 use crate::cluster::drain::owned;
 use crate::cluster::propose::propose;
 use crate::cluster::stats::Wanted;
-use crate::control::Answer;
-use crate::daemon::{Daemon, open_fault};
-use crate::error::{Exit, Fault};
+use crate::control::ControlResult;
+use crate::daemon::{Daemon, open_error};
+use crate::error::{Exit, UserError};
 use crate::observe::rfc3339;
 
-/// The longest life of a token: what lies about for longer is found by the wrong people.
+/// Maximum lifetime of a token, which limits the exposure of a forgotten one.
 pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// How long one answer to a join may take: a commit, and perhaps the takeover of a predecessor's segments.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// Timeout of one join request, which involves a commit and possibly the takeover of a predecessor's segments.
+pub const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// For how long a join that may work soon is asked for again, and how often.
-const PATIENCE: Duration = Duration::from_secs(30);
-pub const ASK_AGAIN: Duration = Duration::from_millis(250);
+/// Time for which a join is retried after transient errors, at `JOIN_RETRY_INTERVAL`.
+const JOIN_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+pub const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the removal of a member may take to reach Raft's own membership.
-const REMOVED_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// Time allowed for a removal to reach Raft's membership configuration.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// `--accept-risk` of an end that leaves too few voters that are up, and of the removal of a node that is up itself.
+/// Values of `--accept-risk`: for a departure that leaves too few live voters, and for removing a running node.
 pub const LOSE_QUORUM: &str = "lose-quorum";
 const NODE_IS_UP: &str = "node-is-up";
 
-/// Who takes newcomers in for this daemon.
-pub fn door(daemon: &Arc<Daemon>) -> Door {
+/// Creates the server that admits joining nodes.
+pub fn join_server(daemon: &Arc<Daemon>) -> JoinServer {
     let weak: Weak<Daemon> = Arc::downgrade(daemon);
     let member = move || weak.upgrade().and_then(|daemon| daemon.cluster());
-    let calendar = daemon.calendar.clone();
-    Door::new(daemon.links.peers(), member, move || calendar.utc())
+    let clock = daemon.clock.clone();
+    JoinServer::new(daemon.links.peers(), member, move || clock.utc())
 }
 
 impl Daemon {
-    pub async fn create_token(&self, ttl: Duration, uses: u32, role: Vote) -> Answer<api::TokenCreated> {
+    pub async fn create_token(
+        &self,
+        ttl: Duration,
+        uses: u32,
+        role: Vote,
+    ) -> ControlResult<api::TokenCreated> {
         if ttl > TOKEN_TTL_MAX || ttl.is_zero() {
-            return Err(Fault::usage("a token lives for at least a moment and at most 30 days"));
+            return Err(UserError::usage("a token's lifetime must be greater than zero and at most 30 days"));
         }
         if uses == 0 {
-            return Err(Fault::usage("a token that nobody may use is no token"));
+            return Err(UserError::usage("a token must allow at least one use"));
         }
         let cluster = self.member()?;
-        let token = JoinToken::generate(cluster.authority());
-        let at = self.calendar.utc();
+        let token = JoinToken::generate(cluster.ca_fingerprint());
+        let at = self.clock.utc();
         let expires_at = at.after(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         let (id, proof) = (token.id, token.proof());
         let role = match role {
@@ -71,73 +76,75 @@ impl Daemon {
         };
         propose(&cluster, Command::CreateToken(CreateToken { id, proof, role, uses, expires_at, at }))
             .await?;
-        tracing::info!(token = %id, uses, expires_at = shown(expires_at), "a join token was made");
+        tracing::info!(token = %id, uses, expires_at = format_time(expires_at), "join token created");
         Ok(api::TokenCreated {
             token: token.reveal(),
             uses,
             role: vote(role),
-            expires_at: shown(expires_at),
+            expires_at: format_time(expires_at),
             address: self.config.advertise.to_string(),
         })
     }
 
-    pub async fn join_cluster(&self, address: String, token: String) -> Answer<api::Joined> {
+    pub async fn join_cluster(&self, address: String, token: String) -> ControlResult<api::Joined> {
         let token: JoinToken = token.parse().map_err(|error| {
-            Fault::usage(format!("{error}")).attempt("pontoon token create   (on a member)")
+            UserError::usage(format!("{error}")).hint("pontoon token create   (on a member)")
         })?;
         // An earlier join holds the lock until it has caught up.
         if let Some(cluster) = self.cluster() {
-            return self.joined_before(&cluster, &token);
+            return self.already_joined(&cluster, &token);
         }
         let mut membership = self.membership.lock().await;
         if let Some(cluster) = self.cluster() {
-            return self.joined_before(&cluster, &token);
+            return self.already_joined(&cluster, &token);
         }
-        let me = self.me();
-        let vacant = membership.as_ref().ok_or_else(|| {
-            Fault::failed("an earlier init or join did not end well").attempt("restart the daemon")
-        })?;
-        let key =
-            vacant.joining_key(&token.authority).map_err(|error| open_fault(&self.config, error.into()))?;
+        let me = self.member_info();
+        let uninitialized = membership
+            .as_ref()
+            .ok_or_else(|| UserError::failed("an earlier init or join failed").hint("restart the daemon"))?;
+        let key = uninitialized
+            .joining_key(&token.ca_fingerprint)
+            .map_err(|error| open_error(&self.config, error.into()))?;
         let applicant = Applicant { me: &me, key: &key, token: &token };
-        let begun = Instant::now();
+        let started = Instant::now();
         let admission = loop {
-            match raft::join::ask(&address, &applicant, ANSWER_WITHIN).await {
+            match raft::join::request_admission(&address, &applicant, JOIN_REQUEST_TIMEOUT).await {
                 Ok(admission) => break admission,
-                Err(error) if error.is_passing() && begun.elapsed() < PATIENCE => {
-                    tracing::info!(%error, "the join is asked for again");
-                    tokio::time::sleep(ASK_AGAIN).await;
+                Err(error) if error.is_transient() && started.elapsed() < JOIN_RETRY_TIMEOUT => {
+                    tracing::info!(%error, "retrying the join");
+                    tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
                 }
                 Err(error) => {
-                    tracing::warn!(%address, %error, "not taken into the cluster");
-                    return Err(join_fault(&error));
+                    tracing::warn!(%address, %error, "cannot join the cluster");
+                    return Err(join_error(&error));
                 }
             }
         };
-        tracing::info!(cluster = admission.cluster_name, node = %admission.node, "taken into the cluster");
+        tracing::info!(cluster = admission.cluster_name, node = %admission.node, "admitted to the cluster");
         let (name, node) = (admission.cluster_name.clone(), admission.node);
-        let vacant = membership.take().ok_or_else(|| Fault::failed("this node is not vacant any more"))?;
+        let uninitialized =
+            membership.take().ok_or_else(|| UserError::failed("this node is already initialized"))?;
         let cluster = self
             .raft
-            .run(async move { vacant.join(admission).await })
+            .run(async move { uninitialized.join(admission).await })
             .await
-            .map_err(|error| open_fault(&self.config, error))?;
-        self.enter(cluster).await?;
+            .map_err(|error| open_error(&self.config, error))?;
+        self.activate_member(cluster).await?;
         Ok(api::Joined { cluster: name, node: self.config.name.clone(), id: node.0, joined: true })
     }
 
-    fn joined_before(&self, cluster: &Cluster, token: &JoinToken) -> Answer<api::Joined> {
+    fn already_joined(&self, cluster: &Cluster, token: &JoinToken) -> ControlResult<api::Joined> {
         let name = cluster.identity().cluster_name.clone();
-        if cluster.authority() != token.authority {
-            return Err(Fault::failed(format!("this node is a member of the cluster {name} already"))
-                .why("the token is for another one")
-                .attempt("pontoon status"));
+        if cluster.ca_fingerprint() != token.ca_fingerprint {
+            return Err(UserError::failed(format!("this node is already a member of the cluster {name}"))
+                .why("the token is for a different cluster")
+                .hint("pontoon status"));
         }
         let (node, id) = (self.config.name.clone(), cluster.node().0);
         Ok(api::Joined { cluster: name, node, id, joined: false })
     }
 
-    /// How far this node is on its way into the cluster.
+    /// Returns this node's progress in joining the cluster.
     pub fn join_progress(&self) -> api::JoinProgress {
         let Some(cluster) = self.cluster() else { return api::JoinProgress::default() };
         let (state, raft) = (cluster.state(), cluster.status());
@@ -158,71 +165,76 @@ impl Daemon {
         }
     }
 
-    pub async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> Answer<api::Removed> {
+    pub async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> ControlResult<api::Removed> {
         let accepts = |risk: &str| accept_risk.iter().any(|it| it == risk);
         let cluster = self.member()?;
         let member = match self.find_node(&cluster, Some(&node)) {
             Ok(member) => member,
             Err(unknown) => {
-                // An earlier removal was cut off before the vote was gone, too.
-                let roll = cluster.roll().borrow().clone();
-                let (id, name) = leaving(&roll, &cluster.state(), &node).ok_or(unknown)?;
-                return gone(&cluster, id, name).await;
+                // An earlier removal may have been interrupted before it reached Raft's membership.
+                let raft_members = cluster.membership().borrow().clone();
+                let (id, name) =
+                    find_pending_removal(&raft_members, &cluster.state(), &node).ok_or(unknown)?;
+                return wait_until_removed(&cluster, id, name).await;
             }
         };
         let overview = self.overview(Wanted::default()).await?;
         if overview.is_up(member.id) && !accepts(NODE_IS_UP) {
-            return Err(Fault::new(Exit::Dangerous, format!("refused: {} is up", member.name))
-                .why("a node that is removed while it is up is cut off without a farewell")
-                .attempt("pontoon leave   (on that node)")
-                .attempt(format!("pontoon members remove {} --accept-risk {NODE_IS_UP}", member.name)));
+            return Err(UserError::new(Exit::Dangerous, format!("refused: {} is up", member.name))
+                .why("removing a running node disconnects it without a handover")
+                .hint("pontoon leave   (on that node)")
+                .hint(format!("pontoon members remove {} --accept-risk {NODE_IS_UP}", member.name)));
         }
-        let (_, left) = self.seat(&cluster).without(member.id).await;
+        let (_, left) = self.leave_context(&cluster).quorum_without(member.id).await;
         if left.voters > 0 && !left.has_quorum && !accepts(LOSE_QUORUM) {
             let what = format!("refused: without {} no quorum remains", member.name);
-            return Err(Fault::new(Exit::Dangerous, what)
-                .why(format!("{} of the {} other voters are up and replicate", left.up, left.voters))
-                .attempt("bring the others back first")
-                .attempt(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
+            return Err(UserError::new(Exit::Dangerous, what)
+                .why(format!("{} of the {} other voters are up and replicating", left.up, left.voters))
+                .hint("restart the other voters first")
+                .hint(format!("pontoon members remove {} --accept-risk {LOSE_QUORUM}", member.name)));
         }
         let left = owned(&cluster, member.id);
         if left > 0 {
-            return Err(Fault::failed(format!("{} still owns {left} segments", member.name))
-                .attempt("pontoon segments   (until others have taken them)")
-                .attempt(format!("pontoon drain {}", member.name)));
+            return Err(UserError::failed(format!("{} still owns {left} segments", member.name))
+                .hint("pontoon segments   (wait until other nodes have taken them)")
+                .hint(format!("pontoon drain {}", member.name)));
         }
         propose(&cluster, Command::RemoveMember { node: member.id }).await?;
-        gone(&cluster, member.id, member.name).await
+        wait_until_removed(&cluster, member.id, member.name).await
     }
 }
 
-/// Who is no member any more, and still known to Raft: by name or id.
-fn leaving(roll: &BTreeMap<NodeId, Peer>, state: &State, node: &str) -> Option<(NodeId, String)> {
+/// Finds, by name or ID, a removed member that is still in Raft's membership.
+fn find_pending_removal(
+    raft_members: &BTreeMap<NodeId, Peer>,
+    state: &State,
+    node: &str,
+) -> Option<(NodeId, String)> {
     let named = |(id, peer): &(&NodeId, &Peer)| peer.name == node || id.to_string() == node;
-    let found = roll.iter().filter(|(id, _)| state.members().get(**id).is_none()).find(named);
+    let found = raft_members.iter().filter(|(id, _)| state.members().get(**id).is_none()).find(named);
     found.map(|(id, peer)| (*id, peer.name.clone()))
 }
 
-/// Waits until a removal has reached Raft's own membership.
-async fn gone(cluster: &Cluster, id: NodeId, node: String) -> Answer<api::Removed> {
+/// Waits until a removal has reached Raft's membership.
+async fn wait_until_removed(cluster: &Cluster, id: NodeId, node: String) -> ControlResult<api::Removed> {
     let gone = async {
         loop {
             let status = cluster.status();
             if !status.voters.contains(&id) && !status.learners.contains(&id) {
                 return;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(REMOVED_WITHIN, gone).await.map_err(|_| {
-        Fault::timed_out(format!("{node} is removed, and its vote not yet"))
-            .why("the leader goes on with it")
-            .attempt(format!("pontoon members remove {node}   (again: it waits for that)"))
+    tokio::time::timeout(REMOVE_TIMEOUT, gone).await.map_err(|_| {
+        UserError::timed_out(format!("{node} is removed, but is still in the Raft membership"))
+            .why("the leader is still completing the removal")
+            .hint(format!("pontoon members remove {node}   (again, to wait for completion)"))
     })?;
     Ok(api::Removed { node, id: id.0 })
 }
 
-fn shown(at: Millis) -> String {
+fn format_time(at: Millis) -> String {
     rfc3339(UNIX_EPOCH + Duration::from_millis(at.0))
 }
 
@@ -233,24 +245,24 @@ fn vote(suffrage: Suffrage) -> Vote {
     }
 }
 
-fn join_fault(error: &JoinError) -> Fault {
-    let fault = |exit| Fault::new(exit, "this node was not taken into the cluster").why(error);
+fn join_error(error: &JoinError) -> UserError {
+    let failure = |exit| UserError::new(exit, "this node could not join the cluster").why(error);
     match error {
         JoinError::Unreachable { .. } | JoinError::Tls { .. } => {
-            fault(Exit::Failed).attempt("the `advertise` address of a member, as HOST:PORT")
+            failure(Exit::Failed).hint("the `advertise` address of a member, as HOST:PORT")
         }
         JoinError::OtherCluster { .. } => {
-            fault(Exit::Failed).attempt("pontoon token create   (on a member of that cluster)")
+            failure(Exit::Failed).hint("pontoon token create   (on a member of that cluster)")
         }
-        JoinError::Refused { kind: RefusalKind::NoQuorum, .. } => fault(Exit::NoQuorum),
+        JoinError::Refused { kind: RefusalKind::NoQuorum, .. } => failure(Exit::NoQuorum),
         JoinError::Refused { kind: RefusalKind::Later, .. } | JoinError::Broken { .. } => {
-            fault(Exit::TimedOut).attempt("the same command again: it goes on where it was cut off")
+            failure(Exit::TimedOut).hint("the same command again: the join resumes where it was interrupted")
         }
-        JoinError::Refused { kind: RefusalKind::TooOld, .. } => fault(Exit::Failed).attempt(
+        JoinError::Refused { kind: RefusalKind::TooOld, .. } => failure(Exit::Failed).hint(
             "install the version of pontoon that the members run: `pontoon members` on one of them shows it",
         ),
-        JoinError::Refused { kind: RefusalKind::Final, .. } | JoinError::Nonsense { .. } => {
-            fault(Exit::Failed).attempt("pontoon token create   (on a member, for a fresh token)")
+        JoinError::Refused { kind: RefusalKind::Final, .. } | JoinError::InvalidResponse { .. } => {
+            failure(Exit::Failed).hint("pontoon token create   (on a member, for a fresh token)")
         }
     }
 }
@@ -260,10 +272,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_being_removed_is_still_known() {
+    fn pending_removal_is_found_by_name_or_id() {
         let peer = |name: &str| Peer { name: name.into(), address: "198.18.0.13:7400".into() };
-        let roll = BTreeMap::from([(NodeId(1), peer("edge-1")), (NodeId(30), peer("edge-3"))]);
-        let leaves = |node| leaving(&roll, &State::default(), node);
+        let raft_members = BTreeMap::from([(NodeId(1), peer("edge-1")), (NodeId(30), peer("edge-3"))]);
+        let leaves = |node| find_pending_removal(&raft_members, &State::default(), node);
         let edge_3 = Some((NodeId(30), "edge-3".to_owned()));
         assert_eq!((leaves("edge-3"), leaves("30"), leaves("edge-2")), (edge_3.clone(), edge_3, None));
     }

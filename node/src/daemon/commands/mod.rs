@@ -1,5 +1,5 @@
-//! Answers the control API and the HTTP server from this node's own state; hands changes to the log and orders to
-//! the actors of segments.
+//! Implements the control API and HTTP endpoints. Answers queries from this node's state, proposes changes to the log,
+//! and sends commands to segment actors.
 
 pub mod config;
 pub mod forward;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crypto::Secret;
 use crypto::prf::Prf;
-use ipsec::ike::Order;
+use ipsec::ike::SaCommand;
 use ipsec::record::{ChildPhase, IkeRecord, Phase};
 use ipsec::types::{ChildSpi, Segment};
 use raft::state::{
@@ -28,22 +28,22 @@ use self::status::Overview;
 use crate::api;
 use crate::api::SaRef;
 use crate::cluster::drain;
-use crate::cluster::propose::{propose, proposed};
+use crate::cluster::propose::{proposal_error, propose};
 use crate::cluster::stats::Wanted;
 use crate::config::GatewaySource;
 use crate::config::active::source_of;
 use crate::control::radius_restrictions::Support;
-use crate::control::{Answer, Backend, Call, ConfigSource, Ready};
+use crate::control::{Backend, Call, ConfigSource, ControlResult, Ready};
 use crate::daemon::Daemon;
-use crate::error::Fault;
+use crate::error::UserError;
 use crate::observe::{Event, Events, rfc3339};
 use crate::segment::{Message, migration};
 
-/// How often `wait` looks again.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// Interval at which waiting commands poll the state.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Backend for Daemon {
-    async fn status(&self) -> Answer<api::Status> {
+    async fn status(&self) -> ControlResult<api::Status> {
         let node = self.config.name.clone();
         let service_addresses = self.service_addresses();
         if self.cluster().is_none() {
@@ -74,84 +74,87 @@ impl Backend for Daemon {
         })
     }
 
-    async fn members(&self) -> Answer<api::Members> {
+    async fn members(&self) -> ControlResult<api::Members> {
         let overview = self.overview(Wanted { digest: true, ..Wanted::default() }).await?;
         let cluster_version = overview.state.cluster().map_or(0, |cluster| cluster.version);
         Ok(api::Members { members: overview.members(), cluster_version })
     }
 
-    async fn segments(&self) -> Answer<api::Segments> {
+    async fn segments(&self) -> ControlResult<api::Segments> {
         Ok(api::Segments { segments: self.overview(Wanted::default()).await?.segments() })
     }
 
-    async fn sas(&self, peer: Option<String>) -> Answer<api::Sas> {
+    async fn sas(&self, peer: Option<String>) -> ControlResult<api::Sas> {
         let overview = self.overview(Wanted { children: true, ..Wanted::default() }).await?;
         let wanted = |record: &IkeRecord| {
             peer.as_ref().is_none_or(|peer| record.peer_id.to_string().contains(peer.as_str()))
         };
-        Ok(api::Sas { sas: overview.sas(self.calendar.utc(), wanted) })
+        Ok(api::Sas { sas: overview.sas(self.clock.utc(), wanted) })
     }
 
     fn events(&self) -> &Events {
         self.observe.events()
     }
 
-    async fn init(&self, name: String) -> Answer<api::Initialized> {
-        let (cluster, created) = self.found(&name).await?;
+    async fn init(&self, name: String) -> ControlResult<api::Initialized> {
+        let (cluster, created) = self.init_cluster(&name).await?;
         let node = cluster.node();
         Ok(api::Initialized { cluster: name, node: self.config.name.clone(), id: node.0, created })
     }
 
-    async fn create_token(&self, ttl: Duration, uses: u32, role: api::Vote) -> Answer<api::TokenCreated> {
+    async fn create_token(
+        &self,
+        ttl: Duration,
+        uses: u32,
+        role: api::Vote,
+    ) -> ControlResult<api::TokenCreated> {
         Daemon::create_token(self, ttl, uses, role).await
     }
 
-    async fn join(&self, address: String, token: String) -> Answer<api::Joined> {
+    async fn join(&self, address: String, token: String) -> ControlResult<api::Joined> {
         self.join_cluster(address, token).await
     }
 
-    async fn join_progress(&self) -> Answer<api::JoinProgress> {
+    async fn join_progress(&self) -> ControlResult<api::JoinProgress> {
         Ok(Daemon::join_progress(self))
     }
 
-    async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> Answer<api::Removed> {
+    async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> ControlResult<api::Removed> {
         Daemon::remove_member(self, node, accept_risk).await
     }
 
-    async fn leave(&self, within: Duration, accept_risk: Vec<String>) -> Answer<api::Left> {
-        self.leave_cluster(within, &accept_risk).await
+    async fn leave(&self, timeout: Duration, accept_risk: Vec<String>) -> ControlResult<api::Left> {
+        self.leave_cluster(timeout, &accept_risk).await
     }
 
-    fn begin_anew(&self) {
-        self.vacate();
+    fn restart_after_leave(&self) {
+        self.reset_after_leave();
     }
 
-    async fn catch_up(&self) -> Answer<()> {
+    async fn catch_up(&self) -> ControlResult<()> {
         self.member()?.barrier().await.map_err(|error| match error {
-            ProposeError::Unknown => {
-                Fault::no_quorum("no majority has answered; nothing was changed").attempt("pontoon status")
-            }
-            other => proposed(other),
+            ProposeError::Unknown => UserError::no_quorum("no response from a majority; nothing was changed")
+                .hint("pontoon status"),
+            other => proposal_error(other),
         })
     }
 
-    async fn config_source(&self, revision: Option<u64>) -> Answer<ConfigSource> {
+    async fn config_source(&self, revision: Option<u64>) -> ControlResult<ConfigSource> {
         let state = self.member()?.state();
         let configuration = match revision {
             None => state.configuration(),
             Some(revision) => state.revision(revision),
         };
         let configuration = configuration.ok_or_else(|| match revision {
-            None => Fault::not_found("no gateway configuration has been applied yet")
-                .attempt("pontoon config apply gateway.toml"),
-            Some(revision) => {
-                Fault::not_found(format!("there is no revision {revision}")).attempt("pontoon config history")
-            }
+            None => UserError::not_found("no gateway configuration has been applied yet")
+                .hint("pontoon config apply gateway.toml"),
+            Some(revision) => UserError::not_found(format!("there is no revision {revision}"))
+                .hint("pontoon config history"),
         })?;
-        Ok(ConfigSource { about: about(&state, configuration), source: source_of(configuration) })
+        Ok(ConfigSource { about: revision_info(&state, configuration), source: source_of(configuration) })
     }
 
-    async fn config_preview(&self, source: GatewaySource) -> Answer<api::ConfigPreview> {
+    async fn config_preview(&self, source: GatewaySource) -> ControlResult<api::ConfigPreview> {
         self.preview(source).await
     }
 
@@ -160,19 +163,19 @@ impl Backend for Daemon {
         source: GatewaySource,
         comment: Option<String>,
         if_revision: Option<u64>,
-    ) -> Answer<api::ConfigRevision> {
+    ) -> ControlResult<api::ConfigRevision> {
         let cluster = self.member()?;
         let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
         if let Some(wanted) = if_revision.filter(|wanted| *wanted != current) {
-            return Err(Fault::failed(format!("revision {current} is in force, not {wanted}"))
-                .attempt("pontoon config diff   (shows what changed meanwhile)"));
+            return Err(UserError::failed(format!("the active revision is {current}, not {wanted}"))
+                .hint("pontoon config diff   (shows what has changed)"));
         }
         let configure = Configure {
             expected_revision: current,
             toml: source.toml,
             files: source.files,
             comment: comment.unwrap_or_default(),
-            at: self.calendar.utc(),
+            at: self.clock.utc(),
             by: self.config.name.clone(),
         };
         let committed = propose(&cluster, Command::Configure(configure)).await?;
@@ -183,8 +186,8 @@ impl Backend for Daemon {
         };
         let configuration = state
             .revision(revision)
-            .ok_or_else(|| Fault::failed("another configuration was applied at the same time"))?;
-        let about = about(&state, configuration);
+            .ok_or_else(|| UserError::failed("another configuration was applied at the same time"))?;
+        let about = revision_info(&state, configuration);
         self.observe.emit(Event::ConfigApplied {
             revision,
             node: self.config.name.clone(),
@@ -195,12 +198,12 @@ impl Backend for Daemon {
         Ok(about)
     }
 
-    async fn config_history(&self) -> Answer<Vec<api::ConfigRevision>> {
+    async fn config_history(&self) -> ControlResult<Vec<api::ConfigRevision>> {
         let state = self.member()?.state();
-        Ok(state.history().rev().map(|configuration| about(&state, configuration)).collect())
+        Ok(state.history().rev().map(|configuration| revision_info(&state, configuration)).collect())
     }
 
-    async fn config_rollback(&self, revision: u64) -> Answer<api::ConfigRevision> {
+    async fn config_rollback(&self, revision: u64) -> ControlResult<api::ConfigRevision> {
         let older = self.config_source(Some(revision)).await?;
         self.config_apply(older.source, None, None).await
     }
@@ -213,45 +216,45 @@ impl Backend for Daemon {
     }
 
     fn timing(&self) -> api::Timing {
-        self.config.timing.shown()
+        self.config.timing.to_api()
     }
 
-    async fn terminate(&self, sa: SaRef) -> Answer<api::Acted> {
+    async fn terminate(&self, sa: SaRef) -> ControlResult<api::SaActionResult> {
         let cluster = self.member()?;
         loop {
-            let record = match self.order(sa, end).await? {
-                Done::Here(record) => record,
-                Done::Elsewhere(owner) => return self.relay(owner, Call::Terminate { sa }).await,
+            let record = match self.send_to_owner(sa, terminate_command).await? {
+                Dispatched::Local(record) => record,
+                Dispatched::Remote(owner) => return self.forward(owner, Call::Terminate { sa }).await,
             };
-            // An owner that fails or gives the segment away takes the order with it: then it is given again.
+            // The command is lost if the owner fails or migrates the segment; it is then sent again.
             let epoch = cluster.state().segment(record.segment()).epoch;
             let mut state = cluster.state();
-            while !is_ending(&state, sa) && state.segment(record.segment()).epoch == epoch {
-                tokio::time::sleep(LOOK_AGAIN).await;
+            while !is_terminating(&state, sa) && state.segment(record.segment()).epoch == epoch {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 state = cluster.state();
             }
-            if is_ending(&state, sa) {
-                return Ok(acted(sa, &record, &state, state.applied()));
+            if is_terminating(&state, sa) {
+                return Ok(sa_result(sa, &record, &state, state.applied()));
             }
         }
     }
 
-    async fn rekey(&self, sa: SaRef) -> Answer<api::Acted> {
-        match self.act(sa, renew).await? {
-            Done::Here(acted) => Ok(acted),
-            Done::Elsewhere(owner) => self.relay(owner, Call::Rekey { sa }).await,
+    async fn rekey(&self, sa: SaRef) -> ControlResult<api::SaActionResult> {
+        match self.send_and_await_commit(sa, rekey_command).await? {
+            Dispatched::Local(acted) => Ok(acted),
+            Dispatched::Remote(owner) => self.forward(owner, Call::Rekey { sa }).await,
         }
     }
 
-    async fn initiate(&self, connection: String) -> Answer<api::Initiated> {
-        self.begin_connection(connection).await
+    async fn initiate(&self, connection: String) -> ControlResult<api::Initiated> {
+        self.initiate_connection(connection).await
     }
 
-    async fn drain(&self, node: Option<String>, within: Duration) -> Answer<api::Drained> {
+    async fn drain(&self, node: Option<String>, timeout: Duration) -> ControlResult<api::Drained> {
         let cluster = self.member()?;
         let node = self.find_node(&cluster, node.as_deref())?;
         let wanted = Draining::UntilUndrain;
-        let done = drain::drain(&cluster, &self.asks, node.id, wanted, within).await?;
+        let done = drain::drain(&cluster, &self.rpc, node.id, wanted, timeout).await?;
         let overview = self.overview(Wanted::default()).await?;
         let share = |status: api::NodeStatus| api::Share { node: status.name, segments: status.segments };
         let quorum = overview.quorum();
@@ -267,7 +270,7 @@ impl Backend for Daemon {
         })
     }
 
-    async fn undrain(&self, node: Option<String>) -> Answer<api::Undrained> {
+    async fn undrain(&self, node: Option<String>) -> ControlResult<api::Undrained> {
         let cluster = self.member()?;
         let node = self.find_node(&cluster, node.as_deref())?;
         let drained = node.draining != Draining::No;
@@ -275,53 +278,60 @@ impl Backend for Daemon {
         Ok(api::Undrained { node: node.name, drained })
     }
 
-    async fn upgrade(&self) -> Answer<api::Upgraded> {
+    async fn upgrade(&self) -> ControlResult<api::Upgraded> {
         self.upgrade_cluster().await
     }
 
-    async fn move_segment(&self, segment: u8, to: String) -> Answer<api::MovedSegment> {
+    async fn move_segment(&self, segment: u8, to: String) -> ControlResult<api::MovedSegment> {
         let cluster = self.member()?;
         let to = self.find_node(&cluster, Some(&to))?;
-        let (begun, segment, state) = (Instant::now(), Segment(segment), cluster.state());
+        let (started, segment, state) = (Instant::now(), Segment(segment), cluster.state());
         let grant = state.segment(segment);
         let owner = grant.owner.filter(|_| grant.state.is_served()).ok_or_else(|| {
-            Fault::no_quorum(format!("nobody serves segment {segment} at the moment"))
-                .attempt("pontoon segments")
+            UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
+                .hint("pontoon segments")
         })?;
         if !cluster.status().voters.contains(&to.id) {
-            return Err(Fault::failed(format!("{} has no vote: only voters own segments", to.name))
-                .attempt("pontoon members"));
+            return Err(UserError::failed(format!("{} is not a voter: only voters own segments", to.name))
+                .hint("pontoon members"));
         }
         if to.draining != Draining::No {
-            return Err(Fault::failed(format!("{} is drained", to.name))
-                .attempt(format!("pontoon undrain {}", to.name)));
+            return Err(UserError::failed(format!("{} is drained", to.name))
+                .hint(format!("pontoon undrain {}", to.name)));
         }
         if owner.node != to.id {
-            let moved =
-                migration::shift(&self.asks, owner.node, to.id, &[(segment, grant.epoch)], Cause::Moved)
-                    .await;
-            moved.map_err(|why| Fault::failed(format!("segment {segment} stays where it is")).why(why))?;
-            // Another move may have been quicker.
-            cluster.barrier().await.map_err(proposed)?;
+            let moved = migration::request_move(
+                &self.rpc,
+                owner.node,
+                to.id,
+                &[(segment, grant.epoch)],
+                Cause::Moved,
+            )
+            .await;
+            moved.map_err(|why| UserError::failed(format!("segment {segment} was not moved")).why(why))?;
+            // A concurrent move may have won.
+            cluster.barrier().await.map_err(proposal_error)?;
             let owner = cluster.state().segment(segment).owner.map(|owner| owner.node);
             if owner != Some(to.id) {
-                return Err(Fault::failed(format!("segment {segment} was given to another node meanwhile"))
-                    .attempt("pontoon segments"));
+                return Err(UserError::failed(format!(
+                    "segment {segment} was concurrently moved to another node"
+                ))
+                .hint("pontoon segments"));
             }
         }
         Ok(api::MovedSegment {
             segment: segment.0,
             from: name_of(&state, owner.node),
             to: to.name,
-            took_ms: begun.elapsed().as_millis() as u64,
+            took_ms: started.elapsed().as_millis() as u64,
         })
     }
 
-    async fn restriction_support(&self) -> Answer<Support> {
+    async fn restriction_support(&self) -> ControlResult<Support> {
         Ok(self.overview(Wanted::default()).await?.restriction_support())
     }
 
-    async fn wait(&self, condition: api::Condition) -> Answer<()> {
+    async fn wait(&self, condition: api::Condition) -> ControlResult<()> {
         loop {
             let holds = match condition {
                 api::Condition::Ready => self.ready().await == Ready::Yes,
@@ -331,7 +341,7 @@ impl Backend for Daemon {
                 },
                 api::Condition::Drained => match self.cluster() {
                     Some(cluster) => {
-                        drain::until_drained(&cluster, &self.asks, cluster.node()).await;
+                        drain::until_drained(&cluster, &self.rpc, cluster.node()).await;
                         true
                     }
                     None => false,
@@ -340,7 +350,7 @@ impl Backend for Daemon {
             if holds {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -357,15 +367,15 @@ impl Backend for Daemon {
             return Ready::No("the node has not finished starting".into());
         }
         let owned = state.segments().owned_by(cluster.node()).count();
-        if self.routes.served() < owned {
-            return Ready::No(format!("{} of {owned} segments are served", self.routes.served()));
+        if self.mailboxes.served() < owned {
+            return Ready::No(format!("{} of {owned} segments are served", self.mailboxes.served()));
         }
-        // A node that owns nothing is ready too: it has just joined, or it is drained.
+        // A node that owns no segments, because it has just joined or is drained, is ready too.
         if Segment::all().any(|segment| state.segment(segment).owner.is_none()) {
             return Ready::No("some segments have no owner yet".into());
         }
-        if !self.gateway.has(&state) || self.gateway.is_unusable() {
-            return Ready::No("the configuration is not in force yet".into());
+        if !self.gateway.is_up_to_date(&state) || self.gateway.is_unusable() {
+            return Ready::No("the configuration is not active yet".into());
         }
         if !self.steering_up() {
             return Ready::No("the service addresses are not up yet".into());
@@ -373,30 +383,30 @@ impl Backend for Daemon {
         if let Some(reason) = self.observe.unready() {
             return Ready::No(reason);
         }
-        // Last, since it asks the others: a leader that nobody answers still takes itself for one.
+        // Checked last, because it queries the other nodes: an isolated leader still considers itself the leader.
         match self.overview(Wanted::default()).await {
             Ok(overview) if overview.leader().is_some() => Ready::Yes,
-            _ => Ready::No("no majority answers".into()),
+            _ => Ready::No("no response from a majority".into()),
         }
     }
 }
 
 impl Daemon {
-    pub fn member(&self) -> Answer<Cluster> {
+    pub fn member(&self) -> ControlResult<Cluster> {
         self.cluster().ok_or_else(|| {
-            Fault::failed("this node is not a member of a cluster")
-                .attempt("pontoon init   (makes a cluster whose first member is this node)")
-                .attempt("pontoon join ADDR --token T   (adds it to a cluster)")
+            UserError::failed("this node is not a member of a cluster")
+                .hint("pontoon init   (creates a cluster with this node as its first member)")
+                .hint("pontoon join ADDR --token T   (adds it to a cluster)")
         })
     }
 
-    /// What is replicated, and what the nodes that are up say of themselves.
-    pub async fn overview(&self, wanted: Wanted) -> Answer<Overview> {
-        Ok(Overview::gather(&self.member()?, &self.asks, &self.gateway, &self.replication, &wanted).await)
+    /// Gathers the replicated state and the statistics of all reachable nodes.
+    pub async fn overview(&self, wanted: Wanted) -> ControlResult<Overview> {
+        Ok(Overview::gather(&self.member()?, &self.rpc, &self.gateway, &self.replication, &wanted).await)
     }
 
-    /// By name or id; this node where nothing is said.
-    pub fn find_node(&self, cluster: &Cluster, node: Option<&str>) -> Answer<Member> {
+    /// Finds a member by name or ID. Defaults to this node.
+    pub fn find_node(&self, cluster: &Cluster, node: Option<&str>) -> ControlResult<Member> {
         let state = cluster.state();
         let member = match node {
             None => state.members().get(cluster.node()),
@@ -405,29 +415,30 @@ impl Daemon {
             }
         };
         let unknown = || {
-            Fault::not_found(format!("there is no node {}", node.unwrap_or_default()))
-                .attempt("pontoon members   (lists them)")
+            UserError::not_found(format!("there is no node {}", node.unwrap_or_default()))
+                .hint("pontoon members   (lists them)")
         };
         member.cloned().ok_or_else(unknown)
     }
 
-    /// Whether the actor of the SA's segment runs here.
+    /// Returns whether the actor of the SA's segment runs on this node.
     pub fn serves(&self, sa: SaRef) -> bool {
         let Some(cluster) = self.cluster() else { return false };
-        find(&cluster.state(), sa).is_some_and(|(record, _)| self.routes.to(record.segment()).is_some())
+        find_sa(&cluster.state(), sa)
+            .is_some_and(|(record, _)| self.mailboxes.get(record.segment()).is_some())
     }
 
-    /// Hands an order to the owner of the SA, if that is this node, and waits until something is committed for it.
-    pub(crate) async fn act(
+    /// Sends a command to the SA's actor, if this node owns it, and waits for the next commit on that SA.
+    pub(crate) async fn send_and_await_commit(
         &self,
         sa: SaRef,
-        order: impl Fn(&IkeRecord, Option<ChildSpi>) -> Order,
-    ) -> Answer<Done> {
+        command: impl Fn(&IkeRecord, Option<ChildSpi>) -> SaCommand,
+    ) -> ControlResult<Dispatched> {
         let cluster = self.member()?;
         let mut applied = cluster.applied();
-        let record = match self.order(sa, order).await? {
-            Done::Here(record) => record,
-            Done::Elsewhere(owner) => return Ok(Done::Elsewhere(owner)),
+        let record = match self.send_to_owner(sa, command).await? {
+            Dispatched::Local(record) => record,
+            Dispatched::Remote(owner) => return Ok(Dispatched::Remote(owner)),
         };
         let index = loop {
             match applied.recv().await {
@@ -438,53 +449,53 @@ impl Daemon {
                 Err(_) => break cluster.state().applied(),
             }
         };
-        Ok(Done::Here(acted(sa, &record, &cluster.state(), index)))
+        Ok(Dispatched::Local(sa_result(sa, &record, &cluster.state(), index)))
     }
 
-    /// Hands an order to the owner of the SA, if that is this node.
-    async fn order(
+    /// Sends a command to the SA's actor, if this node owns it.
+    async fn send_to_owner(
         &self,
         sa: SaRef,
-        order: impl Fn(&IkeRecord, Option<ChildSpi>) -> Order,
-    ) -> Answer<Done<Arc<IkeRecord>>> {
+        command: impl Fn(&IkeRecord, Option<ChildSpi>) -> SaCommand,
+    ) -> ControlResult<Dispatched<Arc<IkeRecord>>> {
         let cluster = self.member()?;
         let mut refused = None;
         loop {
             let state = cluster.state();
-            // A child goes over to another IKE SA when its own is rekeyed, maybe just now: who was refused looks again.
-            let found = find(&state, sa).filter(|(record, _)| refused != Some(record.spi));
+            // A concurrent IKE SA rekey moves the Child SA to the new IKE SA, so look it up again after a rejection.
+            let found = find_sa(&state, sa).filter(|(record, _)| refused != Some(record.spi));
             let (record, child) = found.ok_or_else(|| {
-                Fault::not_found(format!("no SA {sa}")).attempt("pontoon sas   (lists them)")
+                UserError::not_found(format!("no SA {sa}")).hint("pontoon sas   (lists them)")
             })?;
-            let Some(mailbox) = self.routes.to(record.segment()) else {
+            let Some(mailbox) = self.mailboxes.get(record.segment()) else {
                 let owner = state.segment(record.segment()).owner.map(|owner| owner.node);
-                let elsewhere = owner.filter(|owner| *owner != cluster.node()).map(Done::Elsewhere);
+                let elsewhere = owner.filter(|owner| *owner != cluster.node()).map(Dispatched::Remote);
                 return elsewhere.ok_or_else(|| {
                     let segment = record.segment();
-                    Fault::no_quorum(format!("nobody serves segment {segment} at the moment"))
-                        .attempt("pontoon segments")
+                    UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
+                        .hint("pontoon segments")
                 });
             };
-            let (answer, taken) = oneshot::channel();
-            mailbox.send(Message::Order(order(&record, child), Some(answer))).await;
-            match taken.await {
-                Ok(true) => return Ok(Done::Here(record)),
+            let (answer, accepted) = oneshot::channel();
+            mailbox.send(Message::Command(command(&record, child), Some(answer))).await;
+            match accepted.await {
+                Ok(true) => return Ok(Dispatched::Local(record)),
                 Ok(false) => refused = Some(record.spi),
-                // Its actor has ended before it came to it.
-                Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+                // The actor exited before it processed the command.
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 }
 
-/// Who carries out a command on an SA: this node, with what has come of it so far, or another one.
-pub(crate) enum Done<T = api::Acted> {
-    Here(T),
-    Elsewhere(NodeId),
+/// The result of dispatching a command on an SA: handled locally, or to be forwarded to the owner.
+pub(crate) enum Dispatched<T = api::SaActionResult> {
+    Local(T),
+    Remote(NodeId),
 }
 
-fn acted(sa: SaRef, record: &IkeRecord, state: &State, index: u64) -> api::Acted {
-    api::Acted {
+fn sa_result(sa: SaRef, record: &IkeRecord, state: &State, index: u64) -> api::SaActionResult {
+    api::SaActionResult {
         spi: sa,
         connection: record.connection.clone(),
         peer_id: record.peer_id.to_string(),
@@ -493,38 +504,39 @@ fn acted(sa: SaRef, record: &IkeRecord, state: &State, index: u64) -> api::Acted
     }
 }
 
-fn end(record: &IkeRecord, child: Option<ChildSpi>) -> Order {
+fn terminate_command(record: &IkeRecord, child: Option<ChildSpi>) -> SaCommand {
     match child {
-        None => Order::Terminate(record.spi),
-        Some(child) => Order::TerminateChild(record.spi, child),
+        None => SaCommand::Terminate(record.spi),
+        Some(child) => SaCommand::TerminateChild(record.spi, child),
     }
 }
 
-/// True from the commit on that begins its end.
-fn is_ending(state: &State, sa: SaRef) -> bool {
-    let Some((record, child)) = find(state, sa) else { return true };
+/// Returns whether the SA is gone or the start of its deletion has been committed.
+fn is_terminating(state: &State, sa: SaRef) -> bool {
+    let Some((record, child)) = find_sa(state, sa) else { return true };
     match (record.phase, child.and_then(|child| record.child(child))) {
         (Phase::Closing { .. }, _) => true,
         (_, Some(child)) => matches!(child.phase, ChildPhase::Closing { .. }),
-        (Phase::Replaced { successor }, None) => is_ending(state, SaRef::Ike(successor)),
+        (Phase::Replaced { successor }, None) => is_terminating(state, SaRef::Ike(successor)),
         _ => false,
     }
 }
 
-fn renew(record: &IkeRecord, child: Option<ChildSpi>) -> Order {
+fn rekey_command(record: &IkeRecord, child: Option<ChildSpi>) -> SaCommand {
     match child {
-        None => Order::RekeyIke(record.spi),
-        Some(child) => Order::RekeyChild(record.spi, child),
+        None => SaCommand::RekeyIke(record.spi),
+        Some(child) => SaCommand::RekeyChild(record.spi, child),
     }
 }
 
-/// The same on every node and after every start: only who has the cluster's own secret can compute a fingerprint.
+/// Derives the fingerprint key from the cluster CA's key. It is the same on every node and across restarts, and only
+/// holders of that key can compute a fingerprint.
 fn fingerprint_key(cluster: &raft::state::Cluster) -> Secret {
-    let key = cluster.authority.key.as_bytes();
+    let key = cluster.ca.key.as_bytes();
     Prf::HmacSha256.prf(key, &[b"pontoon: the key of fingerprints", &cluster.id.0])
 }
 
-/// The newest handover among the events that are still kept.
+/// Returns the most recent handover in the event buffer.
 fn last_handover(events: &Events) -> Option<api::Handover> {
     events.past().iter().rev().find_map(|stamped| match &stamped.event {
         Event::Handover { from, to, segments, cause, detect_ms, commit_ms, resume_ms } => {
@@ -543,10 +555,10 @@ fn last_handover(events: &Events) -> Option<api::Handover> {
     })
 }
 
-fn find(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>)> {
+fn find_sa(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>)> {
     match sa {
         SaRef::Ike(spi) => {
-            // The peer chooses its own, and could choose that of another IKE SA here: ours comes first.
+            // Match local SPIs first: a peer could choose an SPI that equals the local SPI of another IKE SA.
             let theirs = || state.records().find(|record| record.peer_spi == spi);
             state.record(spi).or_else(theirs).map(|record| (record.clone(), None))
         }
@@ -556,7 +568,7 @@ fn find(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>)> 
     }
 }
 
-fn about(state: &State, configuration: &Configuration) -> api::ConfigRevision {
+fn revision_info(state: &State, configuration: &Configuration) -> api::ConfigRevision {
     let same = |older: &&Arc<Configuration>| {
         older.revision < configuration.revision
             && older.toml == configuration.toml

@@ -1,32 +1,32 @@
-//! Sessions in the hands of RADIUS servers, whoever owns them: an end is a command like `pontoon terminate`, and another time of
-//! the end goes to the owner by a topic of its own.
+//! Executes RADIUS requests on sessions owned by any node. A disconnect works like `pontoon terminate`; a new session
+//! timeout is sent to the owner through its own RPC method.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipsec::ike::Order;
+use ipsec::ike::SaCommand;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
 use raft::Cluster;
 use tokio::time::timeout;
 
 use crate::api::SaRef;
-use crate::cluster::rpc::Topic;
-use crate::control::{Answer, Backend as _};
+use crate::cluster::rpc::Method;
+use crate::control::{Backend as _, ControlResult};
 use crate::daemon::Daemon;
-use crate::daemon::commands::Done;
-use crate::error::Fault;
+use crate::daemon::commands::Dispatched;
+use crate::error::UserError;
 use crate::radius::dynamic::Sessions;
 
-/// How long a server may wait for its answer. An end that was accepted comes all the same.
-const WITHIN: Duration = Duration::from_secs(20);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// Maximum time that a server waits for its response. An accepted disconnect still completes afterwards.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Limit {
     #[prost(fixed64, tag = "1")]
     ike: u64,
-    /// UTC.
+    /// The new end of the session, in UTC.
     #[prost(uint64, tag = "2")]
     until: u64,
 }
@@ -46,53 +46,57 @@ impl Sessions for Daemon {
         live.map(|record| (record.clone(), served(record))).collect()
     }
 
-    async fn end(&self, spi: Spi) -> Answer<()> {
-        let ended = timeout(WITHIN, self.terminate(SaRef::Ike(spi))).await;
-        ended.unwrap_or_else(|_| Err(late())).map(drop)
+    async fn disconnect(&self, spi: Spi) -> ControlResult<()> {
+        let ended = timeout(COMMIT_TIMEOUT, self.terminate(SaRef::Ike(spi))).await;
+        ended.unwrap_or_else(|_| Err(timeout_error())).map(drop)
     }
 
-    async fn limit(&self, spi: Spi, until: Millis) -> Answer<()> {
-        let Some(owner) = self.limit_here(spi, until).await? else { return Ok(()) };
-        let question = Limit { ike: spi.0, until: until.0 };
-        match self.asks.ask::<Limited>(owner, Topic::Limit, &question, WITHIN).await {
+    async fn set_session_end(&self, spi: Spi, until: Millis) -> ControlResult<()> {
+        let Some(owner) = self.set_session_end_locally(spi, until).await? else { return Ok(()) };
+        let request = Limit { ike: spi.0, until: until.0 };
+        match self.rpc.call::<Limited>(owner, Method::SessionTimeout, &request, COMMIT_TIMEOUT).await {
             Ok(Limited { done: true }) => Ok(()),
-            Ok(_) => Err(Fault::failed("its owner has not done it")),
-            Err(error) => Err(Fault::failed("its owner does not answer").why(error)),
+            Ok(_) => Err(UserError::failed("the owning node did not set the session timeout")),
+            Err(error) => Err(UserError::failed("the owning node is not responding").why(error)),
         }
     }
 }
 
 impl Daemon {
-    /// Does what other nodes are asked by RADIUS servers, from now on.
-    pub fn serve_limits(self: &Arc<Self>) {
+    /// Registers the handler for session timeouts forwarded by other nodes.
+    pub fn serve_session_timeouts(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.asks.on(Topic::Limit, move |_, Limit { ike, until }| {
+        self.rpc.register(Method::SessionTimeout, move |_, Limit { ike, until }| {
             let daemon = daemon.clone();
             async move {
                 let Some(daemon) = daemon.upgrade() else { return Limited { done: false } };
-                // Relayed once: when the owner has changed meanwhile, the server asks again.
-                Limited { done: daemon.limit_here(Spi(ike), Millis(until)).await == Ok(None) }
+                // Forwarded only once: if the owner has changed meanwhile, the server retries.
+                Limited { done: daemon.set_session_end_locally(Spi(ike), Millis(until)).await == Ok(None) }
             }
         });
     }
 
-    /// `None` when it is done; else who owns the session.
-    async fn limit_here(&self, spi: Spi, until: Millis) -> Answer<Option<raft::state::NodeId>> {
+    /// Sets the session's end if this node owns it, and returns `None`. Otherwise returns the owner.
+    async fn set_session_end_locally(
+        &self,
+        spi: Spi,
+        until: Millis,
+    ) -> ControlResult<Option<raft::state::NodeId>> {
         let cluster = self.member()?;
-        let order = |record: &IkeRecord, _| Order::Limit(record.spi, until);
+        let order = |record: &IkeRecord, _| SaCommand::SetSessionEnd(record.spi, until);
         let limited = async {
-            match self.act(SaRef::Ike(spi), order).await? {
-                Done::Elsewhere(owner) => Ok(Some(owner)),
-                Done::Here(_) => {
-                    // What was committed since may have been something else of that IKE SA.
+            match self.send_and_await_commit(SaRef::Ike(spi), order).await? {
+                Dispatched::Remote(owner) => Ok(Some(owner)),
+                Dispatched::Local(_) => {
+                    // The commit just observed may have been another change to this IKE SA.
                     while !ends_at(&cluster, spi, until) {
-                        tokio::time::sleep(LOOK_AGAIN).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Ok(None)
                 }
             }
         };
-        timeout(WITHIN, limited).await.unwrap_or_else(|_| Err(late()))
+        timeout(COMMIT_TIMEOUT, limited).await.unwrap_or_else(|_| Err(timeout_error()))
     }
 }
 
@@ -102,6 +106,6 @@ fn ends_at(cluster: &Cluster, spi: Spi, until: Millis) -> bool {
     session.is_some_and(|session| session.until == Some(until))
 }
 
-fn late() -> Fault {
-    Fault::timed_out("it is not committed yet")
+fn timeout_error() -> UserError {
+    UserError::timed_out("the change is not committed yet")
 }

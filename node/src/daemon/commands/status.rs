@@ -1,5 +1,4 @@
-//! The cluster as `status`, `members`, `segments` and `sas` show it: what is replicated, with what each node says of
-//! itself.
+//! Builds the output of `status`, `members`, `segments` and `sas` from the replicated state and each node's statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,34 +13,34 @@ use tokio::time::Instant;
 
 use crate::api;
 use crate::cluster::replication::{Lag, ReplicationMonitor};
-use crate::cluster::rpc::Asks;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
 use crate::cluster::stats::{Figures, Wanted};
 use crate::config::active::CurrentGateway;
 use crate::control::radius_restrictions::Support;
 use crate::observe::ike_events::words;
 
-/// Everything that one document is made of, as of one moment.
+/// A snapshot of all inputs to one status document.
 #[derive(Debug)]
 pub struct Overview {
     pub state: Arc<State>,
     pub raft: RaftStatus,
     pub gateway: Arc<Gateway>,
-    /// Of the nodes that have answered, this one among them.
-    pub figures: BTreeMap<NodeId, Figures>,
-    /// The nodes that have answered but do not count as replicas.
+    /// Statistics of the nodes that responded, including this one.
+    pub stats: BTreeMap<NodeId, Figures>,
+    /// The nodes that responded but do not count as replicas.
     pub lagging: BTreeMap<NodeId, Lag>,
-    /// Whether this node's actors run.
+    /// Whether this node's actors are running.
     pub started: bool,
     /// This node's name and address, which the state lacks while the node joins.
     me: Peer,
 }
 
 impl Overview {
-    /// Asks all members how they are.
+    /// Queries all members for their statistics.
     pub async fn gather(
         cluster: &Cluster,
-        asks: &Asks,
+        rpc: &Rpc,
         gateway: &CurrentGateway,
         replication: &ReplicationMonitor,
         wanted: &Wanted,
@@ -50,28 +49,28 @@ impl Overview {
         if !nodes.contains(&cluster.node()) {
             nodes.push(cluster.node());
         }
-        let figures = stats::gather_from(nodes.iter().copied(), asks, wanted, stats::WITHIN).await;
+        let stats = stats::gather_from(nodes.iter().copied(), rpc, wanted, stats::RPC_TIMEOUT).await;
         Overview {
             state: cluster.state(),
             raft: cluster.status(),
             gateway: gateway.load().clone(),
-            lagging: replication.observe(&nodes, &figures, Instant::now(), cluster.timing().lag_max()),
-            figures,
+            lagging: replication.observe(&nodes, &stats, Instant::now(), cluster.timing().lag_max()),
+            stats,
             started: cluster.is_started(),
             me: cluster.identity().me.clone(),
         }
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {
-        node == self.raft.node || self.figures.contains_key(&node)
+        node == self.raft.node || self.stats.contains_key(&node)
     }
 
-    /// Whether `node` answers, runs its actors and keeps up with the log.
+    /// Returns whether `node` responds, runs its actors and keeps up with the log.
     pub fn replicates(&self, node: NodeId) -> bool {
         self.is_up(node) && !self.lagging.contains_key(&node)
     }
 
-    /// A voter counts as up when it answers, and as spare only when it also replicates.
+    /// A voter counts as up if it responds, and as spare only if it also replicates.
     pub fn quorum(&self) -> api::Quorum {
         let up = || self.raft.voters.iter().filter(|voter| self.is_up(**voter));
         let lagging = up().filter(|voter| !self.replicates(**voter)).count();
@@ -90,7 +89,7 @@ impl Overview {
         let owned: Vec<Segment> =
             self.state.segments().owned_by(member.id).map(|(segment, _)| segment).collect();
         let sas = self.state.sas().count(owned.iter().copied());
-        let figures = self.figures.get(&member.id);
+        let stats = self.stats.get(&member.id);
         api::NodeStatus {
             name: member.name.clone(),
             id: member.id.0,
@@ -99,14 +98,14 @@ impl Overview {
             segments: owned.len() as u32,
             ike_sas: sas.ike,
             child_sas: sas.children,
-            applied: figures.map(|figures| figures.applied),
-            digest: figures.map(|figures| hex::encode(&figures.digest)),
+            applied: stats.map(|stats| stats.applied),
+            digest: stats.map(|stats| hex::encode(&stats.digest)),
         }
     }
 
     pub fn members(&self) -> Vec<api::Member> {
         let member = |member: &Member| {
-            let figures = self.figures.get(&member.id);
+            let stats = self.stats.get(&member.id);
             let owned = self.state.segments().owned_by(member.id).count();
             let votes = self.raft.voters.contains(&member.id);
             api::Member {
@@ -116,20 +115,20 @@ impl Overview {
                 state: self.node_state(member, owned),
                 vote: if votes { api::Vote::Voter } else { api::Vote::Learner },
                 role: self.role(member.id),
-                term: figures.map(|figures| figures.term),
-                committed: figures.and_then(|figures| figures.committed),
-                applied: figures.map(|figures| figures.applied),
-                digest: figures.map(|figures| hex::encode(&figures.digest)),
+                term: stats.map(|stats| stats.term),
+                committed: stats.and_then(|stats| stats.committed),
+                applied: stats.map(|stats| stats.applied),
+                digest: stats.map(|stats| hex::encode(&stats.digest)),
                 version: (!member.software.is_empty()).then(|| member.software.clone()),
-                speaks: member.speaks,
-                replicating: figures.map(|_| self.replicates(member.id)),
+                speaks: member.max_version,
+                replicating: stats.map(|_| self.replicates(member.id)),
                 snapshot: self.snapshot(member.id),
             }
         };
         self.state.members().iter().map(member).chain(self.joining()).collect()
     }
 
-    /// This node's row until it has applied its own admission, whose log index is its id.
+    /// Returns this node's row until it has applied its own admission, whose log index is its id.
     fn joining(&self) -> Option<api::Member> {
         let node = self.raft.node;
         (self.state.applied() < node.0).then(|| api::Member {
@@ -144,7 +143,7 @@ impl Overview {
             applied: Some(self.state.applied()),
             digest: None,
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-            speaks: raft::state::speaks(),
+            speaks: raft::state::supported_version(),
             replicating: Some(false),
             snapshot: self.snapshot(node),
         })
@@ -170,7 +169,7 @@ impl Overview {
     }
 
     fn role(&self, node: NodeId) -> api::Role {
-        match self.figures.get(&node).and_then(Figures::role) {
+        match self.stats.get(&node).and_then(Figures::role) {
             Some(raft::Role::Leader) => api::Role::Leader,
             Some(raft::Role::Follower) => api::Role::Follower,
             Some(raft::Role::Candidate) => api::Role::Candidate,
@@ -197,16 +196,16 @@ impl Overview {
     fn segment_state(&self, grant: &Grant, segment: Segment) -> api::SegmentState {
         let owner = grant.owner.filter(|_| grant.state.is_served()).map(|owner| owner.node);
         let Some(owner) = owner else { return api::SegmentState::Unowned };
-        match self.figures.get(&owner) {
-            // A node that does not answer may serve all the same: the log says that it owns the segment.
+        match self.stats.get(&owner) {
+            // An unresponsive node may still be serving: the log lists it as the owner.
             None => api::SegmentState::Owned,
-            Some(figures) if figures.is_leaving(segment) => api::SegmentState::Moving,
-            Some(figures) if !figures.serves(segment) => api::SegmentState::Starting,
+            Some(stats) if stats.is_leaving(segment) => api::SegmentState::Moving,
+            Some(stats) if !stats.serves(segment) => api::SegmentState::Starting,
             Some(_) => api::SegmentState::Owned,
         }
     }
 
-    /// `now`: the time of the cluster, from which ages are counted.
+    /// Lists the matching IKE SAs. Ages are relative to `now`, in cluster time.
     pub fn sas(&self, now: Millis, wanted: impl Fn(&IkeRecord) -> bool) -> Vec<api::IkeSa> {
         self.state.records().filter(|record| wanted(record)).map(|record| self.ike_sa(record, now)).collect()
     }
@@ -217,7 +216,7 @@ impl Overview {
         let age_s = now.since(record.established_at) / 1_000;
         let rekey_s =
             self.gateway.connection(&record.connection).map_or(0, |connection| connection.rekey_ms / 1_000);
-        let figures = grant.owner.and_then(|owner| self.figures.get(&owner.node));
+        let stats = grant.owner.and_then(|owner| self.stats.get(&owner.node));
         let stale = self.state.stale();
         api::IkeSa {
             spi_i,
@@ -247,7 +246,7 @@ impl Overview {
             children: record
                 .children
                 .iter()
-                .map(|child| child_sa(record, child, stale.has_child(child.spi_in), figures))
+                .map(|child| child_sa(record, child, stale.has_child(child.spi_in), stats))
                 .collect(),
         }
     }
@@ -261,10 +260,10 @@ impl Overview {
     }
 }
 
-/// `figures`: of the owner, when it has answered.
-fn child_sa(record: &IkeRecord, child: &ChildRecord, stale: bool, figures: Option<&Figures>) -> api::ChildSa {
-    let counted = figures.and_then(|figures| figures.child(child.spi_in)).cloned().unwrap_or_default();
-    let words_of =
+/// `stats` are the owner's statistics, if it responded.
+fn child_sa(record: &IkeRecord, child: &ChildRecord, stale: bool, stats: Option<&Figures>) -> api::ChildSa {
+    let counted = stats.and_then(|stats| stats.child(child.spi_in)).cloned().unwrap_or_default();
+    let to_strings =
         |selectors: &[ipsec::policy::Selector]| selectors.iter().map(ToString::to_string).collect();
     api::ChildSa {
         name: child.name.clone(),
@@ -278,8 +277,8 @@ fn child_sa(record: &IkeRecord, child: &ChildRecord, stale: bool, figures: Optio
             ChildPhase::Replaced => api::SaState::Rekeyed,
             ChildPhase::Closing { .. } => api::SaState::Closing,
         },
-        local_ts: words_of(&child.local_ts),
-        remote_ts: words_of(&child.remote_ts),
+        local_ts: to_strings(&child.local_ts),
+        remote_ts: to_strings(&child.remote_ts),
         packets_in: counted.packets_in,
         packets_out: counted.packets_out,
         bytes_in: counted.octets_in,
@@ -295,8 +294,8 @@ impl Overview {
     pub fn restriction_support(&self) -> Support {
         let mut support = Support::default();
         for member in self.state.members().iter().filter(|member| member.id != self.raft.node) {
-            match self.figures.get(&member.id) {
-                Some(figures) if figures.checks_restrictions => {}
+            match self.stats.get(&member.id) {
+                Some(stats) if stats.checks_restrictions => {}
                 Some(_) => support.outdated.push(member.name.clone()),
                 None => support.silent.push(member.name.clone()),
             }

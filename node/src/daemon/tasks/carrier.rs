@@ -1,12 +1,14 @@
-//! Tells the cluster when this node runs but cannot forward, for example without a carrier. `host` detects the faults.
+//! Reports to the cluster when this node is running but cannot forward, for example without a carrier. `host` detects
+//! the faults.
 //!
 //! ```text
-//!   fault                 ──>  SetCutOff true    ──>  the leader moves its segments away, as in a drain
-//!   none for `STEADY`     ──>  SetCutOff false   ──>  it takes its share again
+//!   fault                  ──>  SetCutOff true    ──>  the leader moves its segments away, as in a drain
+//!   none for `HOLD_DOWN`   ──>  SetCutOff false   ──>  the node receives segments again
 //! ```
 //!
-//! No detector of silent nodes sees this: the network between the nodes may be another one, and well. The process
-//! lives too, so windows and counters are handed over exactly. Loss is told at once, return only when it lasts.
+//! The failure detector misses this case, because the nodes may communicate over a different, working network. Since
+//! the process is alive, replay windows and counters are handed over exactly. A fault is reported immediately, and
+//! recovery only after `HOLD_DOWN`.
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::config::active::CurrentGateway;
@@ -16,32 +18,32 @@ use raft::Cluster;
 use raft::state::Command;
 use tokio::sync::watch;
 
-/// How long the node must be free of faults before it takes segments again.
-const STEADY: Duration = Duration::from_secs(1);
+/// Time for which the node must be free of faults before it takes segments again.
+const HOLD_DOWN: Duration = Duration::from_secs(1);
 
-/// How often the replicated flag is compared with the local state.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Interval at which the replicated flag is compared with the local state.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long to wait after a proposal that came to nothing.
-const RETRY: Duration = Duration::from_millis(50);
+/// Delay after a failed proposal.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Keeps the member's replicated `cut_off` flag in step with `impaired`, once this node is a member.
 pub async fn watch(mut impaired: watch::Receiver<bool>, member: MemberWatch, gateway: CurrentGateway) {
     let cluster = member.wait().await;
-    let mut settled = Settled::default();
+    let mut debounce = Debounce::default();
     loop {
         let unable = *impaired.borrow_and_update() || gateway.is_unusable();
-        let cut_off = settled.judge(unable, Instant::now());
-        let told = tell(&cluster, cut_off).await;
+        let cut_off = debounce.update(unable, Instant::now());
+        let in_sync = replicate_cut_off(&cluster, cut_off).await;
         tokio::select! {
             Ok(()) = impaired.changed() => {}
-            () = tokio::time::sleep(if told { LOOK_EVERY } else { RETRY }) => {}
+            () = tokio::time::sleep(if in_sync { POLL_INTERVAL } else { RETRY_INTERVAL }) => {}
         }
     }
 }
 
-/// Brings the log to say what is so. False: not now.
-async fn tell(cluster: &Cluster, cut_off: bool) -> bool {
+/// Proposes `cut_off` if the replicated flag differs. Returns false if the proposal failed.
+async fn replicate_cut_off(cluster: &Cluster, cut_off: bool) -> bool {
     let (state, node) = (cluster.state(), cluster.node());
     match state.members().get(node) {
         Some(member) if member.cut_off != cut_off => {
@@ -52,20 +54,20 @@ async fn tell(cluster: &Cluster, cut_off: bool) -> bool {
     }
 }
 
-/// What to tell of devices that come and go.
+/// Debounces a flapping device.
 #[derive(Debug, Default)]
-struct Settled {
+struct Debounce {
     cut_off: bool,
-    back_since: Option<Instant>,
+    recovered_at: Option<Instant>,
 }
 
-impl Settled {
-    fn judge(&mut self, dead: bool, now: Instant) -> bool {
-        if dead {
-            *self = Settled { cut_off: true, back_since: None };
+impl Debounce {
+    fn update(&mut self, impaired: bool, now: Instant) -> bool {
+        if impaired {
+            *self = Debounce { cut_off: true, recovered_at: None };
         } else if self.cut_off {
-            let since = *self.back_since.get_or_insert(now);
-            self.cut_off = now.duration_since(since) < STEADY;
+            let since = *self.recovered_at.get_or_insert(now);
+            self.cut_off = now.duration_since(since) < HOLD_DOWN;
         }
         self.cut_off
     }
@@ -76,10 +78,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loss_counts_at_once_and_return_when_it_lasts() {
-        let (mut settled, start) = (Settled::default(), Instant::now());
-        let steady = STEADY.as_millis() as u64;
-        for (at, dead, cut_off) in [
+    fn fault_applies_immediately_and_recovery_after_hold_down() {
+        let (mut debounce, start) = (Debounce::default(), Instant::now());
+        let steady = HOLD_DOWN.as_millis() as u64;
+        for (at, impaired, cut_off) in [
             (0, false, false),
             (10, true, true),
             (20, false, true),
@@ -90,7 +92,7 @@ mod tests {
             (31 + 2 * steady, true, true),
         ] {
             let now = start + Duration::from_millis(at);
-            assert_eq!(settled.judge(dead, now), cut_off, "after {at} ms");
+            assert_eq!(debounce.update(impaired, now), cut_off, "after {at} ms");
         }
     }
 }

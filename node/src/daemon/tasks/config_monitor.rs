@@ -1,4 +1,4 @@
-//! Reports in health when this node does not enforce the newest revision, and retries it when the host changes.
+//! Raises a health code while this node does not enforce the newest revision, and retries it when the host changes.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use crate::cluster::member_watch::MemberWatch;
 use crate::config::active::CurrentGateway;
 use crate::observe::{HealthCode, Observe};
 
-/// How often the host's addresses and settings are read.
-const INSPECT_EVERY: Duration = Duration::from_secs(1);
+/// Interval between reads of the host's addresses and settings.
+const INSPECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the daemon stops.
 pub async fn run(member: MemberWatch, gateway: CurrentGateway, observe: Observe) {
     let cluster = member.wait().await;
-    let mut agreed = gateway.watch_agreed();
+    let mut selection = gateway.watch_agreed();
     loop {
         gateway.inspect_host().await;
-        // Before the first decision the state may still be that of an old snapshot.
-        if agreed.borrow_and_update().revision > 0 {
+        // Before the first selection, the state may still be that of an old snapshot.
+        if selection.borrow_and_update().revision > 0 {
             gateway.follow(&cluster.state());
         }
         let problem = gateway.problem();
@@ -27,8 +27,8 @@ pub async fn run(member: MemberWatch, gateway: CurrentGateway, observe: Observe)
             observe.check(code, applies && problem.is_some(), || problem.clone().unwrap_or_default());
         }
         tokio::select! {
-            _ = agreed.changed() => {}
-            () = tokio::time::sleep(INSPECT_EVERY) => {}
+            _ = selection.changed() => {}
+            () = tokio::time::sleep(INSPECT_INTERVAL) => {}
         }
     }
 }

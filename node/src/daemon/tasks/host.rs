@@ -16,39 +16,39 @@ use tokio::time::sleep;
 use crate::io::LinkWatch;
 use crate::observe::{HealthCode, Observe};
 use crate::steering::requirements::{self, Requirement};
-use crate::steering::{Reconciler, Report, SteeringError, Ways};
+use crate::steering::{ReconcileReport, Reconciler, RouteManager, SteeringError};
 
-/// Time between passes without a notification.
+/// Interval between passes when there is no notification.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Least time between passes. A burst of notifications is handled in one pass.
+/// Minimum time between passes, so that one pass handles a burst of notifications.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How many items the text of a health code names; it counts the others.
+/// Maximum items listed in a health text; the rest are only counted.
 const NAMED_MAX: usize = 5;
 
 #[derive(Debug)]
-pub struct Monitor {
+pub struct HostMonitor {
     reconciler: Reconciler,
     links: LinkWatch,
     impaired: watch::Sender<bool>,
 }
 
-impl Monitor {
-    pub fn new(reconciler: Reconciler, links: LinkWatch) -> Monitor {
-        Monitor { reconciler, links, impaired: watch::Sender::new(false) }
+impl HostMonitor {
+    pub fn new(reconciler: Reconciler, links: LinkWatch) -> HostMonitor {
+        HostMonitor { reconciler, links, impaired: watch::Sender::new(false) }
     }
 
-    /// True while this node cannot forward.
+    /// Subscribes to a flag that is true while this node cannot forward.
     pub fn impaired(&self) -> watch::Receiver<bool> {
         self.impaired.subscribe()
     }
 
-    pub async fn run(&mut self, ways: &Mutex<Ways>, observe: &Observe) -> Infallible {
+    pub async fn run(&mut self, routes: &Mutex<RouteManager>, observe: &Observe) -> Infallible {
         let mut failed_before = false;
         loop {
             let start = Instant::now();
-            let report = self.reconciler.reconcile(&mut *ways.lock().await).await;
+            let report = self.reconciler.reconcile(&mut *routes.lock().await).await;
             let took = start.elapsed();
             let failed = report.errors().next().is_some();
             // A pass can fail because the host changed under it, so a fault must be seen twice. A lost link is certain.
@@ -58,11 +58,11 @@ impl Monitor {
                 publish(&report, observe);
                 self.impaired.send_if_modified(|impaired| std::mem::replace(impaired, failed) != failed);
             }
-            // With a large routing table a pass is slow; this keeps it from taking a whole processor.
+            // A pass is slow with a large routing table; this keeps it from using a whole CPU.
             sleep(took.clamp(PAUSE, PERIOD)).await;
             if !unconfirmed {
                 tokio::select! {
-                    () = self.links.news() => {}
+                    () = self.links.changed() => {}
                     () = sleep(PERIOD) => {}
                 }
             }
@@ -77,7 +77,7 @@ fn is_link_loss(fault: &SteeringError) -> bool {
     )
 }
 
-fn publish(report: &Report, observe: &Observe) {
+fn publish(report: &ReconcileReport, observe: &Observe) {
     let show = |code, mut items: Vec<String>| {
         if items.len() > NAMED_MAX {
             let more = items.split_off(NAMED_MAX).len();

@@ -8,35 +8,35 @@ use raft::Cluster;
 use raft::state::State;
 
 use crate::cluster::replication::ReplicaFigures;
-use crate::cluster::rpc::{Asks, Topic};
-use crate::cluster::stats::{ChildFigures, Figures, Wanted, bits, number};
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::stats::{ChildFigures, Figures, Wanted, bitmap, role_number};
 use crate::config::active::CurrentGateway;
-use crate::datapath::Handle;
-use crate::failover::monitor::Lookout;
-use crate::segment::supervisor::Routes;
+use crate::datapath::DatapathHandle;
+use crate::failover::monitor::PeerMonitor;
+use crate::segment::supervisor::Mailboxes;
 
-/// How often it is looked whether the log has been applied far enough.
+/// Interval between checks of the applied index.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
-/// Answers for this node from now on.
-pub fn answer(
-    asks: &Asks,
+/// Registers the RPC handler that reports this node's statistics.
+pub fn register_handler(
+    rpc: &Rpc,
     cluster: Cluster,
-    worker: Handle,
+    worker: DatapathHandle,
     gateway: CurrentGateway,
-    lookout: Lookout,
-    routes: Routes,
+    peer_monitor: PeerMonitor,
+    mailboxes: Mailboxes,
 ) {
-    asks.on(Topic::Figures, move |_, wanted: Wanted| {
+    rpc.register(Method::Stats, move |_, wanted: Wanted| {
         let (cluster, worker, gateway) = (cluster.clone(), worker.clone(), gateway.clone());
-        let (lookout, routes) = (lookout.clone(), routes.clone());
+        let (peer_monitor, mailboxes) = (peer_monitor.clone(), mailboxes.clone());
         async move {
-            // A configuration is applied once it is in force.
-            let has = |state: &State| state.applied() >= wanted.applied && gateway.has(state);
+            // A configuration counts as applied only once it is active.
+            let has = |state: &State| state.applied() >= wanted.applied && gateway.is_up_to_date(state);
             while wanted.applied > 0 && !has(&cluster.state()) {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
-            let mut figures = own(&cluster, &worker, &routes, lookout.deaf_here(), &wanted);
+            let mut figures = local_stats(&cluster, &worker, &mailboxes, peer_monitor.is_isolated(), &wanted);
             figures.enforced_revision = Some(gateway.load().revision);
             figures.config_problem = gateway.problem();
             if wanted.host {
@@ -47,8 +47,14 @@ pub fn answer(
     });
 }
 
-/// Of this node.
-fn own(cluster: &Cluster, worker: &Handle, routes: &Routes, deaf: bool, wanted: &Wanted) -> Figures {
+/// Collects this node's statistics.
+fn local_stats(
+    cluster: &Cluster,
+    worker: &DatapathHandle,
+    mailboxes: &Mailboxes,
+    deaf: bool,
+    wanted: &Wanted,
+) -> Figures {
     let (state, raft) = (cluster.state(), cluster.status());
     let of_child = |spi_in: ChildSpi| {
         let stats = worker.known_stats(spi_in)?;
@@ -61,19 +67,19 @@ fn own(cluster: &Cluster, worker: &Handle, routes: &Routes, deaf: bool, wanted: 
             next_number: stats.next_number.load(Relaxed),
         })
     };
-    let served = state.records().filter(|record| routes.to(record.segment()).is_some());
+    let served = state.records().filter(|record| mailboxes.get(record.segment()).is_some());
     let children = served.flat_map(|record| &record.children).filter(|_| wanted.children);
     Figures {
-        role: number(raft.role),
+        role: role_number(raft.role),
         term: raft.term,
         committed: raft.committed,
         applied: state.applied(),
         digest: if wanted.digest { state.digest().to_vec() } else { Vec::new() },
-        served: bits(|segment| routes.to(segment).is_some()),
-        leaving: bits(|segment| routes.is_leaving(segment)),
+        served: bitmap(|segment| mailboxes.get(segment).is_some()),
+        leaving: bitmap(|segment| mailboxes.is_leaving(segment)),
         children: children.filter_map(|child| of_child(child.spi_in)).collect(),
         checks_restrictions: true,
-        holds_addresses: routes.holds_addresses(),
+        holds_addresses: mailboxes.holds_addresses(),
         deaf,
         replica: Some(ReplicaFigures::of(cluster)),
         ..Figures::default()

@@ -1,16 +1,16 @@
-//! The actor of steering: routes for what the configuration names, and the service addresses while they are ours.
+//! The steering task: routes the configured networks, and holds the service addresses while this node owns them.
 //!
 //! ```text
-//!   a configuration is agreed on                   ──>  its networks are routed, then it is in force
-//!   segment 0 is served here, and the lease holds  ──>  hold: answer and announce
-//!   it is not, or the lease has lapsed             ──>  release: fall silent
+//!   a configuration is committed                      ──>  its networks are routed, then it is in force
+//!   segment 0 is served here, and the lease is valid  ──>  hold: announce, and respond to ARP/ND
+//!   it is not, or the lease has lapsed                ──>  release: stop responding
 //! ```
 //!
-//! In `announce` mode one node holds the service addresses: the owner of segment 0, who also answers a ping there
-//! (DESIGN 7). So the address is an assignment with an epoch, like all that segments are. The others have it on their
-//! TUN too, since owners answer clients from it, but nobody is told so.
+//! In `announce` mode, one node holds the service addresses and responds to pings on them: the owner of segment 0. The
+//! addresses thus follow an assignment with an epoch, like every segment. The other nodes also have them on their TUN
+//! device, as the source of replies to clients, but do not announce them.
 //!
-//! Routes and addresses do not wait for each other: to ask the link for another holder takes a while.
+//! Routes and addresses are handled concurrently, because probing the link for another holder is slow.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,28 +24,28 @@ use tokio::sync::{Mutex, watch};
 use crate::cluster::member_watch::MemberWatch;
 use crate::config::active::CurrentGateway;
 use crate::config::networks::cover;
-use crate::daemon::tasks::host::Monitor;
-use crate::datapath::Handle;
+use crate::daemon::tasks::host::HostMonitor;
+use crate::datapath::DatapathHandle;
 use crate::observe::{HealthCode, Observe};
-use crate::segment::supervisor::Routes;
-use crate::steering::{Entitled, Probe, Steering, SteeringError, Ways};
+use crate::segment::supervisor::Mailboxes;
+use crate::steering::{Entitled, Probe, RouteManager, Steering, SteeringError};
 
-/// How often it is looked at whether the lease holds. A change of segment 0 is told at once.
-const EVERY: Duration = Duration::from_millis(20);
+/// Interval for checking the lease. Changes of segment 0 are signalled immediately.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// After an error the next try waits longer.
-const AFTER_ERROR: Duration = Duration::from_secs(2);
+/// Retry delay after an error.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How often the host's settings are read: an administrator may mend them while we run.
-const ADVISE_EVERY: Duration = Duration::from_secs(5);
+/// Interval for rereading the host's settings, which an administrator may fix at run time.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The handles that the steering task uses.
 #[derive(Debug)]
 pub struct SteeringContext {
     pub member: MemberWatch,
-    pub worker: Handle,
+    pub worker: DatapathHandle,
     pub gateway: CurrentGateway,
-    pub routes: Routes,
+    pub routes: Mailboxes,
     pub observe: Observe,
     /// Set while steering works and the host is not impaired; readiness depends on it.
     pub is_up: Arc<AtomicBool>,
@@ -53,51 +53,58 @@ pub struct SteeringContext {
 
 pub async fn run(
     steering: Steering,
-    ways: Ways,
-    mut host: Monitor,
+    routes: RouteManager,
+    mut host: HostMonitor,
     context: SteeringContext,
     mut stop: watch::Receiver<bool>,
 ) {
     let worker = context.worker.clone();
     let entitled = Arc::new(move || worker.holds_lease());
-    let mut steer = Steer { steering, context: &context, entitled, impaired: host.impaired(), advised: None };
-    let ways = Mutex::new(ways);
+    let mut task = AddressTask {
+        steering,
+        context: &context,
+        entitled,
+        impaired: host.impaired(),
+        host_checked_at: None,
+    };
+    let routes = Mutex::new(routes);
     tokio::select! {
-        never = route(&ways, &context) => match never {},
-        never = host.run(&ways, &context.observe) => match never {},
-        never = steer.address() => match never {},
+        never = route(&routes, &context) => match never {},
+        never = host.run(&routes, &context.observe) => match never {},
+        never = task.run() => match never {},
         _ = stop.changed() => {}
     }
-    ways.into_inner().close().await;
-    steer.steering.down().await;
+    routes.into_inner().close().await;
+    task.steering.down().await;
 }
 
-/// Routes what is agreed on and puts it in force. Until the first one, the blackholes of the process before us stay.
-async fn route(ways: &Mutex<Ways>, context: &SteeringContext) -> Infallible {
+/// Routes each committed configuration and puts it in force. The previous process's blackhole routes stay until the
+/// first.
+async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infallible {
     loop {
-        context.gateway.agreed().await;
-        let Some(next) = context.gateway.next() else { continue };
-        let routed = ways.lock().await.set(&networks(&next)).await;
+        context.gateway.wait_for_pending().await;
+        let Some(next) = context.gateway.pending() else { continue };
+        let routed = routes.lock().await.set(&networks(&next)).await;
         match routed {
             Ok(()) => context.gateway.enforce(next),
             Err(error) => {
                 context.observe.raise(HealthCode::Steering, error.to_string());
-                tokio::time::sleep(AFTER_ERROR).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-struct Steer<'a> {
+struct AddressTask<'a> {
     steering: Steering,
     context: &'a SteeringContext,
     entitled: Entitled,
     impaired: watch::Receiver<bool>,
-    advised: Option<Instant>,
+    host_checked_at: Option<Instant>,
 }
 
-impl Steer<'_> {
-    async fn address(&mut self) -> Infallible {
+impl AddressTask<'_> {
+    async fn run(&mut self) -> Infallible {
         loop {
             let wait = self.step().await;
             tokio::select! {
@@ -108,38 +115,38 @@ impl Steer<'_> {
         }
     }
 
-    /// How long to wait before the next one.
+    /// Reconciles the addresses once. Returns the delay until the next step.
     async fn step(&mut self) -> Duration {
-        let done = self.follow().await;
+        let done = self.reconcile().await;
         let observe = &self.context.observe;
         let wait = match &done {
             Ok(()) => {
-                // What could not be routed is still to be told.
-                if self.context.gateway.next().is_none() {
+                // Keep the health code while a configuration still cannot be routed.
+                if self.context.gateway.pending().is_none() {
                     observe.clear(HealthCode::Steering);
                 }
-                EVERY
+                POLL_INTERVAL
             }
             Err(error) => {
                 observe.raise(HealthCode::Steering, error.to_string());
-                AFTER_ERROR
+                RETRY_DELAY
             }
         };
         self.context.is_up.store(done.is_ok() && !*self.impaired.borrow(), Ordering::Relaxed);
-        self.context.routes.set_holds_addresses(self.steering.answers().is_some());
-        self.advise();
+        self.context.routes.set_holds_addresses(self.steering.announce_stats().is_some());
+        self.check_host();
         wait
     }
 
-    async fn follow(&mut self) -> Result<(), SteeringError> {
+    async fn reconcile(&mut self) -> Result<(), SteeringError> {
         self.steering.refresh(self.entitled.clone()).await?;
-        let ours = self.serves_segment_0() && (self.entitled)();
-        match (ours, self.steering.answers().is_some()) {
+        let should_hold = self.serves_segment_0() && (self.entitled)();
+        match (should_hold, self.steering.announce_stats().is_some()) {
             (true, false) => {
-                // Where another member may be the former holder, asking would find it, and time counts.
-                let probe = if self.is_alone() { Probe::Ask } else { Probe::Skip };
+                // In a cluster, a probe could find the previous holder and would delay the failover.
+                let probe = if self.is_alone() { Probe::Send } else { Probe::Skip };
                 let held = self.steering.hold(probe, self.entitled.clone()).await;
-                // A newcomer may have got the segment while we asked: then it is right that it answers.
+                // A new member may have taken the segment during the probe; its response is then no conflict.
                 if self.serves_segment_0() {
                     held?;
                 }
@@ -147,41 +154,46 @@ impl Steer<'_> {
             (false, true) => self.steering.release(),
             _ => {}
         }
-        // All members answer, whether they own something or not.
-        if self.steering.shared().is_none() && (self.entitled)() {
+        // All members respond for shared addresses, whether or not they own segments.
+        if self.steering.shared_stats().is_none() && (self.entitled)() {
             self.steering.share(self.entitled.clone()).await?;
         }
         Ok(())
     }
 
     fn serves_segment_0(&self) -> bool {
-        self.context.routes.to(Segment(0)).is_some()
+        self.context.routes.get(Segment(0)).is_some()
     }
 
     fn is_alone(&self) -> bool {
         self.context.member.get().is_none_or(|cluster| cluster.state().members().len() < 2)
     }
 
-    /// What does not matter to a single node breaks a cluster: its standbys would answer for the address too.
-    fn advise(&mut self) {
-        if self.advised.is_some_and(|last| last.elapsed() < ADVISE_EVERY) {
+    /// Checks host settings that are harmless on a single node but break a cluster, where standbys would also respond
+    /// for the address.
+    fn check_host(&mut self) {
+        if self.host_checked_at.is_some_and(|last| last.elapsed() < HOST_CHECK_INTERVAL) {
             return;
         }
-        self.advised = Some(Instant::now());
-        // Another node sends what we listen for: one that acknowledges our lease.
-        let deaf = if self.is_alone() || !(self.entitled)() { Vec::new() } else { self.steering.deaf() };
-        self.context.observe.check(HealthCode::SteeringReception, !deaf.is_empty(), || {
-            deaf.iter().map(|deaf| deaf.text.as_str()).collect::<Vec<_>>().join("; ")
+        self.host_checked_at = Some(Instant::now());
+        // Reception can be checked only if another node is sending; a valid lease proves that one is up.
+        let problems = if self.is_alone() || !(self.entitled)() {
+            Vec::new()
+        } else {
+            self.steering.reception_failures()
+        };
+        self.context.observe.check(HealthCode::SteeringReception, !problems.is_empty(), || {
+            problems.iter().map(|problems| problems.text.as_str()).collect::<Vec<_>>().join("; ")
         });
         let advice = if self.is_alone() { Vec::new() } else { self.steering.advice() };
         self.context.observe.check(HealthCode::SteeringSettings, !advice.is_empty(), || {
-            let told = advice.iter().map(|advice| format!("{advice} ({})", advice.fix));
-            told.collect::<Vec<_>>().join("; ")
+            let texts = advice.iter().map(|advice| format!("{advice} ({})", advice.fix));
+            texts.collect::<Vec<_>>().join("; ")
         });
     }
 }
 
-/// What lies behind tunnels: the pools, and the remote networks of children.
+/// Returns the networks behind tunnels: the pools and the remote networks of Child SAs.
 fn networks(gateway: &Gateway) -> Vec<Network> {
     let pools = gateway.pools.iter().flat_map(|pool| pool.addresses.iter().copied());
     let children = gateway.connections.iter().flat_map(|connection| &connection.children);

@@ -1,11 +1,12 @@
-//! Asks the other members what time it is, keeps the calendar by their answers, and names the clocks that are wrong.
+//! Polls the other members' clocks, adjusts the cluster time, and reports clocks that are wrong.
 //!
 //! ```text
-//!   a start   until somebody has a calendar, or all clocks are known, or a moment has passed
-//!   then      every second: the clocks of all members, those of silent ones as they were told last
+//!   at start     until a member supplies the cluster time, all clocks are known, or `START_TIMEOUT` expires
+//!   afterwards   every second: all members' clocks, with the last known offset for those that do not respond
 //! ```
 //!
-//! What a node that is silent has said stays true: its clock goes on as ours does. So the middle does not move when one goes.
+//! A silent member's last offset stays valid, because its clock advances at the local rate. The median therefore does
+//! not move when a node fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,141 +16,153 @@ use futures_util::stream::FuturesUnordered;
 use raft::Cluster;
 use raft::state::{NodeId, State};
 
-use crate::cluster::rpc::{Asks, Topic};
-use crate::cluster::time::{Calendar, Offset, approach, middle, own_clock};
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::time::{ClusterClock, Offset, local_offset, median, slew};
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{HealthCode, Observe};
 
-/// How often the others are asked, and how long they may take to answer.
-const EVERY: Duration = Duration::from_secs(1);
-const WITHIN: Duration = Duration::from_millis(500);
+/// Interval between polls of the other members; the constant below is the timeout of each request.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a start waits for clocks, where nobody has a calendar yet, and how often it asks.
-const START_WITHIN: Duration = Duration::from_millis(200);
-const ASK_AGAIN: Duration = Duration::from_millis(10);
+/// Time that start-up waits for clocks if no member has the cluster time yet; it retries at `RETRY_INTERVAL`.
+const START_TIMEOUT: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// From here on a clock is called wrong.
-const DIFFERS_MS: u64 = 5_000;
+/// Difference from the cluster time at which a clock is reported as wrong.
+const SKEW_LIMIT_MS: u64 = 5_000;
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Question {}
 
-/// What a node says of the time, in milliseconds of UTC.
+/// A node's time, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Answer {
-    /// By the clock of its machine.
+    /// The machine's wall clock.
     #[prost(uint64, tag = "1")]
     clock: u64,
-    /// By its calendar, once it has one.
+    /// The cluster time, once the node knows it.
     #[prost(uint64, optional, tag = "2")]
     calendar: Option<u64>,
 }
 
-/// The clocks of the members as they were told last, this node's own among them.
+/// The last known clock offsets of all members, including this node.
 #[derive(Debug, Default)]
-pub struct Clocks(BTreeMap<NodeId, Told>);
+pub struct MemberClocks(BTreeMap<NodeId, ClockSample>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Told {
+struct ClockSample {
     clock: Offset,
-    calendar: Option<Offset>,
+    cluster_time: Option<Offset>,
 }
 
-/// Tells the others what time it is here, from now on.
-pub fn answer(asks: &Asks, calendar: Calendar) {
-    asks.on(Topic::Clock, move |_, _: Question| {
-        let known = calendar.offset().map(|_| calendar.utc().0);
+/// Registers the RPC handler that reports this node's time.
+pub fn register_handler(rpc: &Rpc, cluster_time: ClusterClock) {
+    rpc.register(Method::Clock, move |_, _: Question| {
+        let known = cluster_time.offset().map(|_| cluster_time.utc().0);
         std::future::ready(Answer { clock: SystemClock.utc().0, calendar: known })
     });
 }
 
-/// Returns when this node knows the time of the cluster, or has waited long enough for those who may be down.
-pub async fn begin(cluster: &Cluster, asks: &Asks, calendar: &Calendar) -> Clocks {
-    let mut clocks = Clocks::default();
+/// Waits until the cluster time is known, or for at most `START_TIMEOUT`, since members may be down.
+pub async fn initial_sync(cluster: &Cluster, rpc: &Rpc, cluster_time: &ClusterClock) -> MemberClocks {
+    let mut clocks = MemberClocks::default();
     let known = async {
-        while !clocks.ask(cluster, asks, calendar).await {
-            tokio::time::sleep(ASK_AGAIN).await;
+        while !clocks.poll(cluster, rpc, cluster_time).await {
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    let waited_in_vain = tokio::time::timeout(START_WITHIN, known).await.is_err();
-    clocks.keep(cluster, calendar, 0);
-    tracing::debug!(waited_in_vain, clocks = clocks.0.len(), known = calendar.offset().is_some(), "the time");
+    let waited_in_vain = tokio::time::timeout(START_TIMEOUT, known).await.is_err();
+    clocks.adjust(cluster, cluster_time, 0);
+    tracing::debug!(
+        waited_in_vain,
+        clocks = clocks.0.len(),
+        known = cluster_time.offset().is_some(),
+        "initial time synchronization finished"
+    );
     clocks
 }
 
-/// For ever.
-pub async fn run(cluster: Cluster, asks: Asks, calendar: Calendar, observe: Observe, mut clocks: Clocks) {
+/// Keeps the cluster time synchronized. Never returns.
+pub async fn run(
+    cluster: Cluster,
+    rpc: Rpc,
+    cluster_time: ClusterClock,
+    observe: Observe,
+    mut clocks: MemberClocks,
+) {
     let mut before = SystemClock.now();
     loop {
-        tokio::time::sleep(EVERY).await;
-        clocks.ask(&cluster, &asks, &calendar).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        clocks.poll(&cluster, &rpc, &cluster_time).await;
         let now = SystemClock.now();
-        clocks.keep(&cluster, &calendar, now.since(std::mem::replace(&mut before, now)));
+        clocks.adjust(&cluster, &cluster_time, now.since(std::mem::replace(&mut before, now)));
         let state = cluster.state();
-        let wrong = calendar.offset().map(|offset| clocks.wrong(&state, offset)).unwrap_or_default();
+        let wrong = cluster_time.offset().map(|offset| clocks.skewed(&state, offset)).unwrap_or_default();
         observe.check(HealthCode::ClocksDiffer, !wrong.is_empty(), || wrong.join(", "));
     }
 }
 
-impl Clocks {
-    /// Asks all members. True when no further answer is needed to begin: somebody has a calendar, or all clocks are known.
-    async fn ask(&mut self, cluster: &Cluster, asks: &Asks, calendar: &Calendar) -> bool {
+impl MemberClocks {
+    /// Polls all members. Returns true if start-up can proceed: a member has the cluster time, or all clocks are known.
+    async fn poll(&mut self, cluster: &Cluster, rpc: &Rpc, cluster_time: &ClusterClock) -> bool {
         let (me, state) = (cluster.node(), cluster.state());
         self.0.retain(|&node, _| state.members().get(node).is_some());
-        self.0.insert(me, Told { clock: own_clock(), calendar: None });
+        self.0.insert(me, ClockSample { clock: local_offset(), cluster_time: None });
         let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
-        let mut answers: FuturesUnordered<_> = others.map(|node| time_of(asks, node)).collect();
-        while let Some((node, told)) = answers.next().await {
-            self.0.extend(told.map(|told| (node, told)));
-            if calendar.offset().is_none() && told.is_some_and(|told| told.calendar.is_some()) {
+        let mut answers: FuturesUnordered<_> = others.map(|node| sample_node(rpc, node)).collect();
+        while let Some((node, sample)) = answers.next().await {
+            self.0.extend(sample.map(|sample| (node, sample)));
+            if cluster_time.offset().is_none() && sample.is_some_and(|sample| sample.cluster_time.is_some()) {
                 return true;
             }
         }
         self.0.len() >= state.members().len()
     }
 
-    fn keep(&self, cluster: &Cluster, calendar: &Calendar, passed_ms: u64) {
+    fn adjust(&self, cluster: &Cluster, cluster_time: &ClusterClock, passed_ms: u64) {
         let members = cluster.state().members().len();
-        if let Some(offset) = self.reckon(calendar.offset(), members, passed_ms) {
-            calendar.set(offset);
+        if let Some(offset) = self.next_offset(cluster_time.offset(), members, passed_ms) {
+            cluster_time.set(offset);
         }
     }
 
-    /// Where the calendar is to be now. Who has none takes that of the others; a minority of the clocks says nothing.
+    /// Computes the new cluster time offset. A node without one adopts the others'. Wall clocks count only if a
+    /// majority of them is known.
     //= CL-53
-    fn reckon(&self, calendar: Option<Offset>, members: usize, passed_ms: u64) -> Option<Offset> {
-        let theirs = middle(self.0.values().filter_map(|told| told.calendar), None);
-        let most = 2 * self.0.len() > members;
-        let clocks = || self.0.values().map(|told| told.clock).filter(move |_| most);
-        match calendar {
-            Some(now) => middle(clocks(), Some(now)).map(|middle| approach(now, middle, passed_ms)),
-            None => theirs.or_else(|| middle(clocks(), None)),
+    fn next_offset(&self, cluster_time: Option<Offset>, members: usize, passed_ms: u64) -> Option<Offset> {
+        let theirs = median(self.0.values().filter_map(|sample| sample.cluster_time), None);
+        let has_majority = 2 * self.0.len() > members;
+        let clocks = || self.0.values().map(|sample| sample.clock).filter(move |_| has_majority);
+        match cluster_time {
+            Some(now) => median(clocks(), Some(now)).map(|target| slew(now, target, passed_ms)),
+            None => theirs.or_else(|| median(clocks(), None)),
         }
     }
 
-    /// Whose clock is wrong, and how.
-    fn wrong(&self, state: &State, calendar: Offset) -> Vec<String> {
-        let wrong = self.0.iter().filter(|(_, told)| told.clock.abs_diff(calendar) >= DIFFERS_MS);
-        let say = |(&node, told): (&NodeId, &Told)| {
+    /// Describes each clock that differs from the cluster time by `SKEW_LIMIT_MS` or more.
+    fn skewed(&self, state: &State, cluster_time: Offset) -> Vec<String> {
+        let wrong = self.0.iter().filter(|(_, sample)| sample.clock.abs_diff(cluster_time) >= SKEW_LIMIT_MS);
+        let describe = |(&node, sample): (&NodeId, &ClockSample)| {
             let name = &state.members().get(node)?.name;
-            let side = if told.clock > calendar { "ahead" } else { "behind" };
-            Some(format!("the clock of {name} is {} s {side}", told.clock.abs_diff(calendar) / 1_000))
+            let side = if sample.clock > cluster_time { "ahead" } else { "behind" };
+            Some(format!("the clock of {name} is {} s {side}", sample.clock.abs_diff(cluster_time) / 1_000))
         };
-        wrong.filter_map(say).collect()
+        wrong.filter_map(describe).collect()
     }
 }
 
-/// By our own monotonic clock, as if it had been read in the middle of the question's way.
-async fn time_of(asks: &Asks, node: NodeId) -> (NodeId, Option<Told>) {
-    let asked = SystemClock.now().0;
-    let answer: Result<Answer, _> = asks.ask(node, Topic::Clock, &Question {}, WITHIN).await;
-    let read = asked.midpoint(SystemClock.now().0) as Offset;
-    // A time that no clock shows is none.
+/// Samples a node's clocks as offsets from the local monotonic clock, at the midpoint of the round trip.
+async fn sample_node(rpc: &Rpc, node: NodeId) -> (NodeId, Option<ClockSample>) {
+    let sent_at = SystemClock.now().0;
+    let answer: Result<Answer, _> = rpc.call(node, Method::Clock, &Question {}, RPC_TIMEOUT).await;
+    let read = sent_at.midpoint(SystemClock.now().0) as Offset;
+    // Ignore a time that is out of range.
     let offset = |utc: u64| Offset::try_from(utc).ok().map(|utc| utc - read);
-    let told = answer.ok().and_then(|answer| {
-        Some(Told { clock: offset(answer.clock)?, calendar: answer.calendar.and_then(offset) })
+    let sample = answer.ok().and_then(|answer| {
+        Some(ClockSample { clock: offset(answer.clock)?, cluster_time: answer.calendar.and_then(offset) })
     });
-    (node, told)
+    (node, sample)
 }
 
 #[cfg(test)]
@@ -157,49 +170,49 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::cluster::rpc::tests::Wire;
+    use crate::cluster::rpc::tests::TestNetwork;
     use crate::golden;
     use crate::test_support::{end, member_with, until};
 
     const HOUR: Offset = 3_600_000;
 
-    fn clocks(all: &[(Offset, Option<Offset>)]) -> Clocks {
-        let told = all.iter().map(|&(clock, calendar)| Told { clock, calendar });
-        Clocks((1..).map(NodeId).zip(told).collect())
+    fn clocks(all: &[(Offset, Option<Offset>)]) -> MemberClocks {
+        let sample = all.iter().map(|&(clock, cluster_time)| ClockSample { clock, cluster_time });
+        MemberClocks((1..).map(NodeId).zip(sample).collect())
     }
 
     //= test CL-53
     #[test]
-    fn the_calendar_is_that_of_the_others_or_of_most_clocks() {
-        for (all, calendar, then) in [
-            // A start with a wrong clock, where others are at work, and where all begin.
+    fn cluster_time_follows_peers_or_majority_of_clocks() {
+        for (all, cluster_time, then) in [
+            // Starting with a wrong clock, in a running cluster and in a new one.
             (&[(HOUR, None), (1, Some(2))][..], None, Some(2)),
             (&[(HOUR, None), (1, None), (3, None)], None, Some(3)),
             (&[(HOUR, None), (1, None)], None, Some(1)),
             (&[(HOUR, None)], None, None),
-            // Later on.
+            // After start-up.
             (&[(HOUR, None), (1, Some(2)), (3, Some(2))], Some(2), Some(3)),
             (&[(HOUR, None), (HOUR, Some(2)), (3, Some(2))], Some(2), Some(102)),
             (&[(HOUR, None)], Some(2), None),
         ] {
-            assert_eq!(clocks(all).reckon(calendar, 3, 1_000), then, "{all:?} {calendar:?}");
+            assert_eq!(clocks(all).next_offset(cluster_time, 3, 1_000), then, "{all:?} {cluster_time:?}");
         }
-        assert_eq!(clocks(&[(HOUR, None)]).reckon(None, 1, 0), Some(HOUR), "alone");
+        assert_eq!(clocks(&[(HOUR, None)]).next_offset(None, 1, 0), Some(HOUR), "alone");
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_member_has_a_calendar_and_names_wrong_clocks() {
+    async fn member_has_cluster_time_and_reports_skewed_clocks() {
         let dir = tempfile::tempdir().unwrap();
-        let (shared, _, stop) = member_with(dir.path(), Wire::default().plug(NodeId(1))).await;
-        until(|| shared.calendar.offset().is_some()).await;
-        let (state, calendar) = (shared.cluster.state(), shared.calendar.offset().unwrap());
-        let wrong = |clock| clocks(&[(clock, None)]).wrong(&state, calendar);
-        assert_eq!(wrong(calendar + 4_000), Vec::<String>::new());
-        assert_eq!(wrong(calendar + HOUR), ["the clock of edge-1 is 3600 s ahead"]);
-        assert_eq!(wrong(calendar - 7_000), ["the clock of edge-1 is 7 s behind"]);
-        let (_, told) = time_of(&shared.asks, shared.cluster.node()).await;
-        assert!(told.unwrap().calendar.unwrap().abs_diff(calendar) < 2_000);
-        end(&shared, &stop).await;
+        let (ctx, _, stop) = member_with(dir.path(), TestNetwork::default().connect(NodeId(1))).await;
+        until(|| ctx.cluster_clock.offset().is_some()).await;
+        let (state, cluster_time) = (ctx.cluster.state(), ctx.cluster_clock.offset().unwrap());
+        let wrong = |clock| clocks(&[(clock, None)]).skewed(&state, cluster_time);
+        assert_eq!(wrong(cluster_time + 4_000), Vec::<String>::new());
+        assert_eq!(wrong(cluster_time + HOUR), ["the clock of edge-1 is 3600 s ahead"]);
+        assert_eq!(wrong(cluster_time - 7_000), ["the clock of edge-1 is 7 s behind"]);
+        let (_, sample) = sample_node(&ctx.rpc, ctx.cluster.node()).await;
+        assert!(sample.unwrap().cluster_time.unwrap().abs_diff(cluster_time) < 2_000);
+        end(&ctx, &stop).await;
     }
 
     #[test]

@@ -1,66 +1,66 @@
-//! Tells systemd that this process lives, as long as all of it does (sd_watchdog_enabled(3)).
+//! Notifies the systemd watchdog while all parts of the process are responsive (sd_watchdog_enabled(3)).
 //!
 //! ```text
-//!   control runtime (here) ─> raft runtime ─> every packet worker, in its turn ─> probes go out ─> WATCHDOG=1
+//!   control runtime (here) ─> raft runtime ─> every packet worker's loop ─> probes are sent ─> WATCHDOG=1
 //! ```
 //!
-//! A process that hangs in part is worse than one that has ended: the others take over from both, but only the latter
-//! comes back. When one of these does not answer nothing is told, and systemd ends the process (`WatchdogSec=`).
+//! A partly hung process is worse than a dead one: other nodes take over from both, but only the dead one is restarted.
+//! If any part does not respond, no notification is sent and systemd kills the process (`WatchdogSec=`).
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::datapath::{Handle, Order, Stopped};
-use crate::failover::monitor::Lookout;
+use crate::datapath::{DatapathHandle, Stopped, WorkerCommand};
+use crate::failover::monitor::PeerMonitor;
 use crate::observe::systemd;
 use crate::runtime::RaftRuntime;
 
-/// What systemd asks for, if it does: a sign of life at least this often.
-pub fn asked_for() -> Option<Duration> {
+/// Returns the watchdog timeout, if systemd has enabled it for this process.
+pub fn configured_timeout() -> Option<Duration> {
     let variable = |name| std::env::var_os(name);
     read(variable("WATCHDOG_USEC"), variable("WATCHDOG_PID"), std::process::id())
 }
 
 fn read(usec: Option<OsString>, pid: Option<OsString>, own: u32) -> Option<Duration> {
     let number = |text: OsString| text.to_str()?.parse::<u64>().ok();
-    // Meant for another process, whose environment we have.
+    // The variables were inherited from another process.
     if pid.is_some_and(|pid| number(pid) != Some(own.into())) {
         return None;
     }
     usec.and_then(number).filter(|usec| *usec > 0).map(Duration::from_micros)
 }
 
-/// Until the workers are gone, with which the process ends.
-pub async fn keep(within: Duration, worker: Handle, raft: RaftRuntime, lookout: Lookout) {
-    let mut turn = tokio::time::interval(within / 2);
-    turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+/// Runs until the workers stop, which ends the process.
+pub async fn run(timeout: Duration, worker: DatapathHandle, raft: RaftRuntime, monitor: PeerMonitor) {
+    let mut ticker = tokio::time::interval(timeout / 2);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut rounds = 0;
     loop {
-        turn.tick().await;
-        // None go out before this node is a member.
-        let before = std::mem::replace(&mut rounds, lookout.rounds());
+        ticker.tick().await;
+        // No probes are sent before this node is a member.
+        let before = std::mem::replace(&mut rounds, monitor.rounds());
         if before > 0 && before == rounds {
             continue;
         }
-        if all_take_their_turn(&worker, &raft).await.is_err() {
+        if ping_all(&worker, &raft).await.is_err() {
             return;
         }
         systemd::notify("WATCHDOG=1");
     }
 }
 
-/// Returns when each has answered, be it never.
-async fn all_take_their_turn(worker: &Handle, raft: &RaftRuntime) -> Result<(), Stopped> {
+/// Returns once the Raft runtime and every worker have responded, which may be never.
+async fn ping_all(worker: &DatapathHandle, raft: &RaftRuntime) -> Result<(), Stopped> {
     raft.run(async {}).await;
     let mut answers = Vec::new();
-    let order = |_| {
+    let command = |_| {
         let (taken, answer) = oneshot::channel();
         answers.push(answer);
-        vec![Order::Turn(taken)]
+        vec![WorkerCommand::Ping(taken)]
     };
-    worker.tell_each(order).await?;
+    worker.send_each(command).await?;
     for answer in answers {
         answer.await.map_err(|_| Stopped)?;
     }
@@ -70,12 +70,12 @@ async fn all_take_their_turn(worker: &Handle, raft: &RaftRuntime) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::datapath::{self, SeenByAll, Worker};
+    use crate::datapath::{self, SharedMacSides, Worker};
     use crate::io::Offload;
     use crate::io::fake::FakeInside;
 
     #[test]
-    fn systemd_is_told_only_when_it_asks_this_process() {
+    fn watchdog_is_enabled_only_for_this_process() {
         let read = |usec: Option<&str>, pid: Option<&str>| read(usec.map(Into::into), pid.map(Into::into), 7);
         assert_eq!(read(Some("5000000"), Some("7")), Some(Duration::from_secs(5)));
         assert_eq!(read(Some("5000000"), None), Some(Duration::from_secs(5)));
@@ -88,20 +88,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_that_is_gone_gives_no_sign_of_life() {
+    async fn ping_blocks_while_raft_runtime_hangs() {
         let (inside, _hand) = FakeInside::new(Offload::default());
         let worker =
-            Worker { ports: Vec::new(), inside: Box::new(inside), seen_by_all: SeenByAll::default() };
+            Worker { ports: Vec::new(), inside: Box::new(inside), shared_mac: SharedMacSides::default() };
         let (handle, reports, _threads) = datapath::start(vec![worker]).unwrap();
         let runtime = crate::runtime::build("raft", Some(1)).unwrap();
         let raft = RaftRuntime::of(&runtime);
-        assert_eq!(all_take_their_turn(&handle, &raft).await, Ok(()));
-        assert_eq!(all_take_their_turn(&handle, &raft).await, Ok(()));
+        assert_eq!(ping_all(&handle, &raft).await, Ok(()));
+        assert_eq!(ping_all(&handle, &raft).await, Ok(()));
         // A runtime whose only thread hangs.
         let (release, hangs) = std::sync::mpsc::channel::<()>();
         runtime.spawn(async move { hangs.recv() });
-        let hung = tokio::time::timeout(Duration::from_millis(50), all_take_their_turn(&handle, &raft));
-        assert!(hung.await.is_err(), "nothing is told while it hangs");
+        let hung = tokio::time::timeout(Duration::from_millis(50), ping_all(&handle, &raft));
+        assert!(hung.await.is_err(), "the ping must not complete while the runtime hangs");
         drop((release, reports));
         runtime.shutdown_background();
     }

@@ -1,31 +1,31 @@
-//! What one node says to another about a packet that it passes on, before the link seals it.
+//! The header of a relay frame, before the link seals it.
 //!
 //! ```text
-//!   what (1) | hops (1) | TOS (1) | segment (1) | epoch (4) | outer: port (2), peer, local address | the packet
+//!   kind (1) | hops (1) | TOS (1) | segment (1) | epoch (4) | outer: port (2), peer, local address | packet
 //! ```
 //!
-//! An outer packet travels as the socket gave it, marker included, with where it came from and where it was sent to,
-//! so that the owner answers the client directly from the same address (CL-19). An inner packet travels whole. The
-//! epoch is what the sender knew: the receiver tells by it which of the two is behind. `hops` is how many nodes may
-//! still pass it on, the receiver included, so that two nodes that name each other do not play ball.
+//! An outer packet is relayed as received, including any non-ESP marker, with its source and destination addresses, so
+//! that the owner can reply to the client directly from the same address (CL-19). An inner packet is relayed whole. The
+//! sender's epoch lets the receiver determine which of the two is out of date. `hops` is decremented on each further
+//! relay, which prevents a loop between two nodes that each consider the other the owner.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipsec::types::{Epoch, Segment, Spi};
 
-use crate::datapath::ports::Carries;
+use crate::datapath::ports::PortKind;
 
-/// Nodes that a packet may be sent on by: the one where it landed, and one that was the owner a moment ago.
+/// Maximum times that a packet is relayed: by the node that received it, and by a former owner.
 pub const HOPS_MAX: u8 = 2;
 
-/// Octets before an inner packet.
+/// Header length in octets for an inner packet.
 pub const INNER_LEN: usize = 8;
 
-/// Octets before an outer packet, by the family of its addresses.
+/// Header length in octets for an outer packet, by address family.
 pub const OUTER_LEN_V4: usize = INNER_LEN + 2 + 2 * 4;
 pub const OUTER_LEN_V6: usize = INNER_LEN + 2 + 2 * 16;
 
-/// Where the segment stands, for who sorts frames without reading them.
+/// Offset of the segment, for dispatching frames without parsing them.
 pub const SEGMENT_AT: usize = 3;
 
 const IKE: u8 = 1;
@@ -37,53 +37,53 @@ const IPV6: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    pub what: What,
+    pub payload: RelayPayload,
     pub hops: u8,
-    /// Of the outer packet: DSCP and ECN.
+    /// DSCP and ECN of the outer packet.
     pub tos: u8,
     pub segment: Segment,
-    /// Of the segment, as the sender knows it.
+    /// The segment's epoch as known to the sender.
     pub epoch: Epoch,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
-    /// From the client at `peer` to our service address `local`.
+pub enum RelayPayload {
+    /// An outer packet from the client at `peer` to the service address `local`.
     //= CL-19
-    Outer { carries: Carries, peer: SocketAddr, local: IpAddr },
-    /// From the protected network.
+    Outer { carries: PortKind, peer: SocketAddr, local: IpAddr },
+    /// An inner packet from the protected network.
     Inner,
-    /// No packet but what was heard of one: the SPI of an IKE SA and the largest packet that its peer's way takes.
+    /// A path MTU update: the SPI of an IKE SA and the path MTU to its peer.
     PathMtu,
 }
 
 impl Header {
-    /// Octets of `emit`.
+    /// Returns the number of octets that `emit` writes.
     pub fn emitted_len(&self) -> usize {
-        match self.what {
-            What::Inner | What::PathMtu => INNER_LEN,
-            What::Outer { local: IpAddr::V4(_), .. } => OUTER_LEN_V4,
-            What::Outer { local: IpAddr::V6(_), .. } => OUTER_LEN_V6,
+        match self.payload {
+            RelayPayload::Inner | RelayPayload::PathMtu => INNER_LEN,
+            RelayPayload::Outer { local: IpAddr::V4(_), .. } => OUTER_LEN_V4,
+            RelayPayload::Outer { local: IpAddr::V6(_), .. } => OUTER_LEN_V6,
         }
     }
 
     /// Writes the header to the front of `out`, which has room for `emitted_len` octets.
     pub fn emit(&self, out: &mut [u8]) {
-        let (kind, place) = match self.what {
-            What::Inner => (INNER, None),
-            What::PathMtu => (PATH_MTU, None),
-            What::Outer { carries, peer, local } => {
+        let (kind, endpoints) = match self.payload {
+            RelayPayload::Inner => (INNER, None),
+            RelayPayload::PathMtu => (PATH_MTU, None),
+            RelayPayload::Outer { carries, peer, local } => {
                 let kind = match carries {
-                    Carries::Ike => IKE,
-                    Carries::NatT => NAT_T,
-                    Carries::Esp => ESP,
+                    PortKind::Ike => IKE,
+                    PortKind::NatT => NAT_T,
+                    PortKind::Esp => ESP,
                 };
                 (if local.is_ipv6() { kind | IPV6 } else { kind }, Some((peer, local)))
             }
         };
         out[..4].copy_from_slice(&[kind, self.hops, self.tos, self.segment.0]);
         out[4..INNER_LEN].copy_from_slice(&self.epoch.0.to_be_bytes());
-        let Some((peer, local)) = place else { return };
+        let Some((peer, local)) = endpoints else { return };
         out[INNER_LEN..INNER_LEN + 2].copy_from_slice(&peer.port().to_be_bytes());
         let addresses = &mut out[INNER_LEN + 2..self.emitted_len()];
         match (peer.ip(), local) {
@@ -91,7 +91,7 @@ impl Header {
                 addresses[..4].copy_from_slice(&peer.octets());
                 addresses[4..].copy_from_slice(&local.octets());
             }
-            // The sockets are of one family each; a mixed pair would be an IPv4 address inside of IPv6.
+            // Each socket has one family, so a mixed pair can only contain an IPv4-mapped address.
             (peer, local) => {
                 addresses[..16].copy_from_slice(&as_v6(peer).octets());
                 addresses[16..].copy_from_slice(&as_v6(local).octets());
@@ -99,7 +99,7 @@ impl Header {
         }
     }
 
-    /// The header with a packet behind it.
+    /// Builds a frame from the header and `packet`.
     pub fn frame(&self, packet: &[u8]) -> Box<[u8]> {
         let mut frame = vec![0; self.emitted_len() + packet.len()];
         self.emit(&mut frame);
@@ -107,34 +107,34 @@ impl Header {
         frame.into()
     }
 
-    /// The header at the front of a frame. `None`: not one that we know.
+    /// Parses the header at the start of a frame. Returns `None` if it is truncated or of an unknown kind.
     pub fn parse(frame: &[u8]) -> Option<Header> {
         let (front, rest) = frame.split_first_chunk::<INNER_LEN>()?;
         let [kind, hops, tos, segment, a, b, c, d] = *front;
-        let what = match kind & !IPV6 {
-            INNER if kind == INNER => What::Inner,
-            PATH_MTU if kind == PATH_MTU => What::PathMtu,
+        let payload = match kind & !IPV6 {
+            INNER if kind == INNER => RelayPayload::Inner,
+            PATH_MTU if kind == PATH_MTU => RelayPayload::PathMtu,
             outer @ (IKE | NAT_T | ESP) => {
                 let carries = match outer {
-                    IKE => Carries::Ike,
-                    NAT_T => Carries::NatT,
-                    _ => Carries::Esp,
+                    IKE => PortKind::Ike,
+                    NAT_T => PortKind::NatT,
+                    _ => PortKind::Esp,
                 };
                 let (port, addresses) = rest.split_first_chunk::<2>()?;
                 let (peer, local) = match kind & IPV6 {
                     0 => (ip4(addresses, 0)?, ip4(addresses, 4)?),
                     _ => (ip6(addresses, 0)?, ip6(addresses, 16)?),
                 };
-                What::Outer { carries, peer: SocketAddr::new(peer, u16::from_be_bytes(*port)), local }
+                RelayPayload::Outer { carries, peer: SocketAddr::new(peer, u16::from_be_bytes(*port)), local }
             }
             _ => return None,
         };
         let epoch = Epoch(u32::from_be_bytes([a, b, c, d]));
-        Some(Header { what, hops, tos, segment: Segment(segment), epoch })
+        Some(Header { payload, hops, tos, segment: Segment(segment), epoch })
     }
 }
 
-/// What stands behind the header of `What::PathMtu`.
+/// Encodes the content of a `RelayPayload::PathMtu` frame.
 pub fn emit_path_mtu(ike: Spi, mtu: usize) -> [u8; 12] {
     let mut content = [0; 12];
     content[..8].copy_from_slice(&ike.0.to_be_bytes());
@@ -171,21 +171,21 @@ mod tests {
     use super::*;
     use crate::golden;
 
-    fn outer(carries: Carries, peer: &str, local: &str) -> What {
-        What::Outer { carries, peer: peer.parse().unwrap(), local: local.parse().unwrap() }
+    fn outer(carries: PortKind, peer: &str, local: &str) -> RelayPayload {
+        RelayPayload::Outer { carries, peer: peer.parse().unwrap(), local: local.parse().unwrap() }
     }
 
     #[test]
-    fn there_and_back() {
-        for (what, len) in [
-            (outer(Carries::Ike, "198.51.100.9:500", "192.0.2.1"), OUTER_LEN_V4),
-            (outer(Carries::NatT, "198.51.100.9:61000", "192.0.2.1"), OUTER_LEN_V4),
-            (outer(Carries::Esp, "[2001:db8::9]:0", "2001:db8::1"), OUTER_LEN_V6),
-            (What::Inner, INNER_LEN),
-            (What::PathMtu, INNER_LEN),
+    fn header_round_trips() {
+        for (payload, len) in [
+            (outer(PortKind::Ike, "198.51.100.9:500", "192.0.2.1"), OUTER_LEN_V4),
+            (outer(PortKind::NatT, "198.51.100.9:61000", "192.0.2.1"), OUTER_LEN_V4),
+            (outer(PortKind::Esp, "[2001:db8::9]:0", "2001:db8::1"), OUTER_LEN_V6),
+            (RelayPayload::Inner, INNER_LEN),
+            (RelayPayload::PathMtu, INNER_LEN),
         ] {
             let header =
-                Header { what, hops: 2, tos: 0x03, segment: Segment(200), epoch: Epoch(0x00ab_cdef) };
+                Header { payload, hops: 2, tos: 0x03, segment: Segment(200), epoch: Epoch(0x00ab_cdef) };
             let mut frame = vec![0xee; len + 3];
             header.emit(&mut frame);
             assert_eq!((header.emitted_len(), frame[SEGMENT_AT], &frame[len..]), (len, 200, &[0xee; 3][..]));
@@ -212,19 +212,19 @@ mod tests {
 
     #[test]
     fn golden_headers() {
-        let outer = |carries, peer: &str, local: &str| What::Outer {
+        let outer = |carries, peer: &str, local: &str| RelayPayload::Outer {
             carries,
             peer: peer.parse().unwrap(),
             local: local.parse().unwrap(),
         };
-        for (name, what) in [
-            ("ike", outer(Carries::Ike, "198.51.100.7:500", "192.0.2.1")),
-            ("nat-t", outer(Carries::NatT, "[2001:db8::7]:4500", "2001:db8::1")),
-            ("esp", outer(Carries::Esp, "198.51.100.7:0", "192.0.2.1")),
-            ("inner", What::Inner),
-            ("path-mtu", What::PathMtu),
+        for (name, payload) in [
+            ("ike", outer(PortKind::Ike, "198.51.100.7:500", "192.0.2.1")),
+            ("nat-t", outer(PortKind::NatT, "[2001:db8::7]:4500", "2001:db8::1")),
+            ("esp", outer(PortKind::Esp, "198.51.100.7:0", "192.0.2.1")),
+            ("inner", RelayPayload::Inner),
+            ("path-mtu", RelayPayload::PathMtu),
         ] {
-            let header = Header { what, hops: HOPS_MAX, tos: 0xb8, segment: Segment(7), epoch: Epoch(3) };
+            let header = Header { payload, hops: HOPS_MAX, tos: 0xb8, segment: Segment(7), epoch: Epoch(3) };
             let mut octets = vec![0; header.emitted_len()];
             header.emit(&mut octets);
             let old = golden::same(&format!("relay/{name}.v1.bin"), &octets);

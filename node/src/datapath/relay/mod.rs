@@ -1,15 +1,15 @@
-//! Packets that landed on the wrong node: they go on to the owner of their segment, sealed, and the owner treats them
-//! as if they had come to itself.
+//! Relays packets that arrived at the wrong node to their segment's owner, in sealed frames. The owner processes them
+//! as if it had received them directly.
 //!
 //! ```text
 //!   outer   socket ─> segment not served here ──────────┐                           ┌─> opened, or handed to IKE
-//!   inner   device ─> the SA is served elsewhere ───────┴─> frame ─ link ─> frame ──┴─> sealed; straight to the client
+//!   inner   device ─> the SA is served elsewhere ───────┴─> frame ─ link ─> frame ──┴─> sealed; sent directly to the client
 //! ```
 //!
-//! Which node owns a segment, and which SA an inner address belongs to, the control side tells as the log says it
-//! (`Order::Owners`, `Order::Reaches`). A packet whose owner is not known, or that was passed on often enough, is
-//! dropped and counted; nothing waits. What the wrong node sees of a packet it learns nothing from: no window, no
-//! address, no state changes there.
+//! The control side supplies, from the replicated log, each segment's owner and the SA of each inner address
+//! (`WorkerCommand::Owners`, `WorkerCommand::RemoteSelectors`). A packet whose owner is unknown or whose hop limit is
+//! reached is dropped and counted, never queued. Relaying changes no SA state on this node, such as a replay window or
+//! peer address.
 
 pub mod frame;
 pub(super) mod inlet;
@@ -25,58 +25,59 @@ use ipsec::types::{Epoch, Segment, Spi};
 use raft::state::NodeId;
 
 use super::outbound::Packets;
-use super::worker::Core;
+use super::worker::WorkerCore;
 use crate::io::clock::Clock;
 use crate::io::{Outside, Route, SendBatch};
-use frame::{Header, What};
+use frame::{Header, RelayPayload};
 
 pub use inlet::Inlet;
 
-/// Keeps DSCP and no ECN for the way between nodes: the mark of the client's way travels inside (RFC 6040, 4.1).
+/// Mask that keeps DSCP and clears ECN between nodes. The client path's ECN mark is in the frame header (RFC 6040,
+/// 4.1).
 const DSCP: u8 = 0xfc;
 
-/// The process that the log names for a segment.
+/// A segment's owner according to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// `None`: this node.
+    /// `None` for this node.
     pub node: Option<NodeId>,
     pub epoch: Epoch,
 }
 
-/// Seals frames for other nodes. One for each worker.
+/// Seals frames for other nodes. Each worker has its own instance.
 pub trait Seal: Send {
-    /// Octets that sealing needs before and behind what is sealed.
+    /// Returns the headroom and tailroom that sealing needs, in bytes.
     fn room(&self) -> (usize, usize);
 
-    /// Seals what lies in `frame` between the room before and behind, in place; where it is to be sent. `None`: there
-    /// is no session with that node now.
+    /// Seals `frame` in place, using its headroom and tailroom, and returns the destination address. Returns `None` if
+    /// there is no session with that node.
     fn seal(&mut self, to: NodeId, frame: &mut [u8]) -> Option<SocketAddr>;
 
-    /// A batch has gone; what was looked up for it may have changed.
+    /// Called after a batch is sent, to invalidate cached lookups.
     fn flushed(&mut self);
 }
 
-/// The way to the other nodes: what seals, and the socket that the frames leave by. Its receiving side is not used.
-pub struct Link {
+/// The sealer and send-only socket for relaying to other nodes.
+pub struct RelayLink {
     pub seal: Box<dyn Seal>,
     pub outside: Box<dyn Outside>,
 }
 
-/// Why a packet was not passed on, or a frame not taken.
+/// The reason why a packet was not relayed or a frame was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RelayDrop {
-    /// There is no session with the owner's node now.
+    /// There is no session with the owner.
     NoSession,
-    /// It was passed on as often as may be.
+    /// The hop limit was reached.
     Hops,
-    /// The sender knows an epoch that has not arrived here: only the log can tell whose the packet is.
+    /// The frame's epoch is newer than this node's log, so its owner is unknown.
     Ahead,
-    /// A frame that we do not understand.
+    /// The frame is malformed or of an unknown kind.
     BadFrame,
-    /// Every node has seen the packet; its owner takes it from there.
+    /// Every node received the packet, so its owner processes its own copy.
     SeenByAll,
-    /// It was held for a segment that did not come, or not in time, or there was no more room.
+    /// The packet was held for a migration that was abandoned or timed out, or the buffer was full.
     Held,
 }
 
@@ -90,7 +91,7 @@ impl RelayDrop {
         RelayDrop::Held,
     ];
 
-    /// The metric label.
+    /// Returns the metric label.
     pub fn label(self) -> &'static str {
         match self {
             RelayDrop::NoSession => "relay_no_session",
@@ -103,13 +104,13 @@ impl RelayDrop {
     }
 }
 
-/// What a worker knows of the other nodes.
+/// A worker's relay state: segment owners, cluster-wide selectors and the link.
 pub(super) struct Relay {
     owners: [Option<Owner>; Segment::COUNT],
-    /// Where the remote selectors of all IKE SAs of the cluster lead.
-    places: Routes<Spi>,
-    known: HashMap<Spi, Vec<Selector>>,
-    link: Option<Link>,
+    /// Maps the remote selectors of all IKE SAs in the cluster to their SPIs.
+    routes: Routes<Spi>,
+    selectors: HashMap<Spi, Vec<Selector>>,
+    link: Option<RelayLink>,
     batch: SendBatch,
 }
 
@@ -117,20 +118,20 @@ impl Relay {
     pub fn new() -> Relay {
         Relay {
             owners: [None; Segment::COUNT],
-            places: Routes::default(),
-            known: HashMap::new(),
+            routes: Routes::default(),
+            selectors: HashMap::new(),
             link: None,
             batch: SendBatch::new(),
         }
     }
 
-    pub fn set_link(&mut self, link: Link) {
+    pub fn set_link(&mut self, link: RelayLink) {
         self.batch.clear();
         self.link = Some(link);
     }
 
-    /// An earlier epoch than the one that is known is old news: the log still names this node while a segment that was
-    /// closed here is on its way to the next owner.
+    /// Sets a segment's owner, unless its epoch is older than the known one: the log still names this node while a
+    /// segment that was closed here is migrating to its next owner.
     pub fn set_owner(&mut self, segment: Segment, owner: Option<Owner>) {
         let known = &mut self.owners[usize::from(segment.0)];
         let is_old = known.zip(owner).is_some_and(|(known, owner)| owner.epoch < known.epoch);
@@ -139,26 +140,26 @@ impl Relay {
         }
     }
 
-    /// What lies behind an IKE SA; nothing when it is gone.
-    pub fn set_reach(&mut self, ike: Spi, remote: Vec<Selector>) {
-        for selector in self.known.remove(&ike).unwrap_or_default() {
-            self.places.remove(&selector, ike);
+    /// Replaces the remote selectors of an IKE SA. An empty list removes the SA.
+    pub fn set_remote_selectors(&mut self, ike: Spi, remote: Vec<Selector>) {
+        for selector in self.selectors.remove(&ike).unwrap_or_default() {
+            self.routes.remove(&selector, ike);
         }
         for selector in &remote {
-            self.places.insert(selector, ike);
+            self.routes.insert(selector, ike);
         }
         if !remote.is_empty() {
-            self.known.insert(ike, remote);
+            self.selectors.insert(ike, remote);
         }
     }
 
-    /// The segment of the newest SA among those with the longest prefix; `None` when one of these `is_here`, or none
-    /// is known.
-    pub fn elsewhere(&self, destination: IpAddr, is_here: impl Fn(Segment) -> bool) -> Option<Segment> {
-        if self.places.is_empty() {
+    /// Returns the segment of the newest SA among the longest-prefix matches for `destination`. Returns `None` if there
+    /// is no match or one of them is served here.
+    pub fn remote_segment(&self, destination: IpAddr, is_here: impl Fn(Segment) -> bool) -> Option<Segment> {
+        if self.routes.is_empty() {
             return None;
         }
-        let candidates = self.places.candidates(destination).next()?;
+        let candidates = self.routes.candidates(destination).next()?;
         let here = candidates.iter().any(|spi| is_here(spi.segment()));
         candidates.last().filter(|_| !here).map(|spi| spi.segment())
     }
@@ -168,109 +169,109 @@ impl Relay {
     }
 }
 
-/// Why a packet stays here.
-enum Stays {
+/// The reason why a packet could not be relayed.
+enum RelayError {
     Owner(DropReason),
     Relay(RelayDrop),
 }
 
-impl<C: Clock> Core<C> {
+impl<C: Clock> WorkerCore<C> {
     //= CL-18
     pub fn serves(&self, segment: Segment) -> bool {
         self.table.served(segment).is_some()
     }
 
-    /// A packet from a client for a segment that is not served here.
-    pub fn pass_on_outer(&mut self, segment: Segment, what: What, tos: u8, packet: &[u8]) {
-        self.pass_on(segment, what, tos, frame::HOPS_MAX, packet);
+    /// Relays a client's packet for a segment that is not served here.
+    pub fn relay_outer(&mut self, segment: Segment, payload: RelayPayload, tos: u8, packet: &[u8]) {
+        self.relay_packet(segment, payload, tos, frame::HOPS_MAX, packet);
     }
 
-    /// Inner packets of one flow whose SA is served elsewhere.
-    pub fn pass_on_inner<P: Packets>(&mut self, segment: Segment, flow: &Flow, packets: &mut P) {
+    /// Relays the inner packets of a flow whose SA is served by another node.
+    pub fn relay_inner<P: Packets>(&mut self, segment: Segment, flow: &Flow, packets: &mut P) {
         while let Some(packet) = packets.next() {
-            self.pass_on(segment, What::Inner, flow.tos, frame::HOPS_MAX, packet);
+            self.relay_packet(segment, RelayPayload::Inner, flow.tos, frame::HOPS_MAX, packet);
         }
     }
 
-    /// What was heard of the way to a peer, wherever its SA is served.
-    pub fn path_mtu(&mut self, ike: Spi, octets: usize) {
+    /// Applies a path MTU update, or relays it to the node that serves the IKE SA.
+    pub fn update_path_mtu(&mut self, ike: Spi, octets: usize) {
         if self.serves(ike.segment()) {
             self.table.set_path_mtu(ike, octets);
         } else {
             let content = frame::emit_path_mtu(ike, octets);
-            self.pass_on(ike.segment(), What::PathMtu, 0, frame::HOPS_MAX, &content);
+            self.relay_packet(ike.segment(), RelayPayload::PathMtu, 0, frame::HOPS_MAX, &content);
         }
     }
 
-    /// A frame of another node for a segment that is not served here: the owner has changed, and one of us two does
-    /// not know it yet.
-    pub fn pass_on_frame(&mut self, header: Header, packet: &[u8]) {
+    /// Relays a received frame again. Its segment is not served here because the owner has changed, and either the
+    /// sender or this node does not know yet.
+    pub fn relay_frame(&mut self, header: Header, packet: &[u8]) {
         if self.relay.owner(header.segment).is_none_or(|owner| owner.epoch < header.epoch) {
-            return self.tally.count_relay(RelayDrop::Ahead);
+            return self.stats.count_relay(RelayDrop::Ahead);
         }
         match header.hops.min(frame::HOPS_MAX).checked_sub(1) {
-            None | Some(0) => self.tally.count_relay(RelayDrop::Hops),
-            Some(hops) => self.pass_on(header.segment, header.what, header.tos, hops, packet),
+            None | Some(0) => self.stats.count_relay(RelayDrop::Hops),
+            Some(hops) => self.relay_packet(header.segment, header.payload, header.tos, hops, packet),
         }
     }
 
-    fn pass_on(&mut self, segment: Segment, what: What, tos: u8, hops: u8, packet: &[u8]) {
-        match self.seal_for_owner(segment, what, tos, hops, packet) {
-            Ok(()) => self.tally.relayed += 1,
-            Err(Stays::Owner(reason)) => self.tally.drops.count(reason),
-            Err(Stays::Relay(reason)) => self.tally.count_relay(reason),
+    fn relay_packet(&mut self, segment: Segment, payload: RelayPayload, tos: u8, hops: u8, packet: &[u8]) {
+        match self.seal_for_owner(segment, payload, tos, hops, packet) {
+            Ok(()) => self.stats.relayed += 1,
+            Err(RelayError::Owner(reason)) => self.stats.drops.count(reason),
+            Err(RelayError::Relay(reason)) => self.stats.count_relay(reason),
         }
     }
 
     fn seal_for_owner(
         &mut self,
         segment: Segment,
-        what: What,
+        payload: RelayPayload,
         tos: u8,
         hops: u8,
         packet: &[u8],
-    ) -> Result<(), Stays> {
-        // Ours, but not taken up yet, counts as nobody's.
-        let owner = self.relay.owner(segment).ok_or(Stays::Owner(DropReason::NotOwner))?;
-        let node = owner.node.ok_or(Stays::Owner(DropReason::NotOwner))?;
-        let Some(link) = &self.relay.link else { return Err(Stays::Relay(RelayDrop::NoSession)) };
-        let header = Header { what, hops, tos, segment, epoch: owner.epoch };
-        let (before, behind) = link.seal.room();
-        let len = before + header.emitted_len() + packet.len() + behind;
+    ) -> Result<(), RelayError> {
+        // A segment that is assigned to this node but not yet served counts as unowned.
+        let owner = self.relay.owner(segment).ok_or(RelayError::Owner(DropReason::NotOwner))?;
+        let node = owner.node.ok_or(RelayError::Owner(DropReason::NotOwner))?;
+        let Some(link) = &self.relay.link else { return Err(RelayError::Relay(RelayDrop::NoSession)) };
+        let header = Header { payload, hops, tos, segment, epoch: owner.epoch };
+        let (headroom, tailroom) = link.seal.room();
+        let len = headroom + header.emitted_len() + packet.len() + tailroom;
         if self.relay.batch.slot(len).is_none() {
             self.flush_relay();
         }
         let Relay { batch, link: Some(link), .. } = &mut self.relay else {
-            return Err(Stays::Relay(RelayDrop::NoSession));
+            return Err(RelayError::Relay(RelayDrop::NoSession));
         };
-        let frame = batch.slot(len).ok_or(Stays::Owner(DropReason::TooBig))?;
-        let content = &mut frame[before..len - behind];
+        let frame = batch.slot(len).ok_or(RelayError::Owner(DropReason::TooBig))?;
+        let content = &mut frame[headroom..len - tailroom];
         header.emit(content);
         content[header.emitted_len()..].copy_from_slice(packet);
-        let peer = link.seal.seal(node, frame).ok_or(Stays::Relay(RelayDrop::NoSession))?;
+        let peer = link.seal.seal(node, frame).ok_or(RelayError::Relay(RelayDrop::NoSession))?;
         batch.commit(Route { peer, tos: tos & DSCP }, len);
         Ok(())
     }
 
-    /// Sends what is ready for other nodes. A node that has lost its lease has lost its say: what it queued is old.
+    /// Sends the queued relay frames, or drops them as stale if the lease has expired.
     pub fn flush_relay(&mut self) {
-        let holds = self.holds_lease();
+        let has_lease = self.holds_lease();
         let Relay { batch, link, .. } = &mut self.relay;
         match link {
-            Some(link) if holds && !batch.is_empty() => {
+            Some(link) if has_lease && !batch.is_empty() => {
                 link.outside.send(batch);
                 link.seal.flushed();
             }
             _ => {
-                self.tally.drops.add(DropReason::NoLease, batch.len() as u64);
+                self.stats.drops.add(DropReason::NoLease, batch.len() as u64);
                 batch.clear();
             }
         }
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for RelayLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Link")
+        f.write_str("RelayLink")
     }
 }

@@ -1,41 +1,41 @@
-//! From other nodes: frames that they sealed for us, opened already. Outer packets go the way of those from our own
-//! sockets, inner packets that of those from our own device.
+//! Processes opened relay frames from other nodes. Outer packets are handled like those from the local sockets, and
+//! inner packets like those from the local TUN device.
 
 use ipsec::esp::{Arrival, DropReason, Flow, Origin};
 use ipsec::types::Millis;
 use ipsec::wire::Class;
 
-use super::frame::{Header, What};
+use super::frame::{Header, RelayPayload};
 use super::inlet::Frames;
 use super::{RelayDrop, frame};
-use crate::datapath::outbound::{One, PassedOn};
+use crate::datapath::outbound::{RelayedPacket, SinglePacket};
 use crate::datapath::ports;
-use crate::datapath::ports::Carries;
-use crate::datapath::worker::Lap;
+use crate::datapath::ports::PortKind;
+use crate::datapath::worker::EventLoop;
 use crate::io::clock::Clock;
 
-impl<C: Clock> Lap<C> {
-    /// Takes what other nodes have passed on to us.
-    pub fn relayed(&mut self, now: Millis) {
+impl<C: Clock> EventLoop<C> {
+    /// Processes the frames that other nodes have relayed.
+    pub fn process_relayed(&mut self, now: Millis) {
         if let Some(mut frames) = self.outlet.take() {
-            self.take_frames(now, &mut frames);
-            self.outlet.done(frames);
+            self.process_frames(now, &mut frames);
+            self.outlet.recycle(frames);
         }
     }
 
-    /// What was held for segments that are served here now, or came before its child, before anything that comes later.
-    pub fn let_go(&mut self, now: Millis) {
+    /// Processes released held and early packets. Must run before newer packets are read, to preserve order.
+    pub fn process_released(&mut self, now: Millis) {
         let held = self.core.held.take_released();
         for mut frames in held.into_iter().chain(self.core.early.take_released()) {
-            self.take_frames(now, &mut frames);
+            self.process_frames(now, &mut frames);
         }
     }
 
-    fn take_frames(&mut self, now: Millis, frames: &mut Frames) {
+    fn process_frames(&mut self, now: Millis, frames: &mut Frames) {
         self.arrivals.clear();
         let mut pending: Option<Origin> = None;
         for index in 0..frames.ranges.len() {
-            let Some((origin, arrival)) = self.take_frame(now, frames, index) else { continue };
+            let Some((origin, arrival)) = self.process_frame(now, frames, index) else { continue };
             if let Some(before) = pending.replace(origin).filter(|before| *before != origin) {
                 self.open(now, before, &mut frames.octets);
                 self.arrivals.clear();
@@ -47,66 +47,66 @@ impl<C: Clock> Lap<C> {
         }
     }
 
-    /// An ESP packet that is left to be opened; everything else is dealt with.
-    fn take_frame(&mut self, now: Millis, frames: &Frames, index: usize) -> Option<(Origin, Arrival)> {
+    /// Processes one frame, except that an ESP packet is returned for the caller to open in a batch.
+    fn process_frame(&mut self, now: Millis, frames: &Frames, index: usize) -> Option<(Origin, Arrival)> {
         let core = &mut self.core;
         let range = frames.ranges[index].clone();
         let Some(header) = Header::parse(&frames.octets[range.clone()]) else {
-            core.tally.count_relay(RelayDrop::BadFrame);
+            core.stats.count_relay(RelayDrop::BadFrame);
             return None;
         };
         let range = range.start + header.emitted_len()..range.end;
         let packet = &frames.octets[range.clone()];
         match core.table.served(header.segment) {
-            None if core.held.wants(header.segment) => {
+            None if core.held.is_open(header.segment) => {
                 if !core.held.hold_frame(&header, &frames.octets[frames.ranges[index].clone()]) {
-                    core.tally.count_relay(RelayDrop::Held);
+                    core.stats.count_relay(RelayDrop::Held);
                 }
                 return None;
             }
             None => {
-                core.pass_on_frame(header, packet);
+                core.relay_frame(header, packet);
                 return None;
             }
-            // Somebody has the segment after us, and we have not heard of it yet.
+            // The segment has a newer owner that this node's log does not show yet.
             Some(epoch) if epoch < header.epoch => {
-                core.tally.count_relay(RelayDrop::Ahead);
+                core.stats.count_relay(RelayDrop::Ahead);
                 return None;
             }
             Some(_) => {}
         }
-        let (carries, peer, local) = match header.what {
-            What::Outer { carries, peer, local } => (carries, peer, local),
-            What::Inner => {
+        let (carries, peer, local) = match header.payload {
+            RelayPayload::Outer { carries, peer, local } => (carries, peer, local),
+            RelayPayload::Inner => {
                 match Flow::of(packet) {
-                    Ok(flow) => core.send(now, &flow, &mut PassedOn(One(Some(packet)))),
-                    Err(_) => core.tally.drops.count(DropReason::Malformed),
+                    Ok(flow) => core.send(now, &flow, &mut RelayedPacket(SinglePacket(Some(packet)))),
+                    Err(_) => core.stats.drops.count(DropReason::Malformed),
                 }
                 return None;
             }
-            What::PathMtu => {
+            RelayPayload::PathMtu => {
                 match frame::parse_path_mtu(packet) {
                     Some((ike, octets)) => core.table.set_path_mtu(ike, octets),
-                    None => core.tally.count_relay(RelayDrop::BadFrame),
+                    None => core.stats.count_relay(RelayDrop::BadFrame),
                 }
                 return None;
             }
         };
-        let Some(local) = ports::at(&core.ports, local, carries).map(|port| port.local) else {
-            core.tally.drops.count(DropReason::NoSocket);
+        let Some(local) = ports::find(&core.ports, local, carries).map(|port| port.local) else {
+            core.stats.drops.count(DropReason::NoSocket);
             return None;
         };
         match ports::classify(carries, packet) {
-            Class::Esp { spi } if core.early.wants(spi) => {
-                core.keep_early(spi, now, header.what, header.tos, packet);
+            Class::Esp { spi } if core.early.is_expected(spi) => {
+                core.buffer_early(spi, now, header.payload, header.tos, packet);
                 None
             }
             Class::Esp { .. } => {
-                let origin = Origin { local, udp: carries == Carries::NatT };
+                let origin = Origin { local, udp: carries == PortKind::NatT };
                 Some((origin, Arrival { range, peer, tos: header.tos }))
             }
             class => {
-                self.inbox.take_in(class, local, peer, packet, &mut core.tally);
+                self.inbox.accept(class, local, peer, packet, &mut core.stats);
                 None
             }
         }

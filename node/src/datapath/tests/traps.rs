@@ -1,9 +1,9 @@
-//! Packets without an SA that begin a connection.
+//! Packets without an SA that trigger a connection.
 
 use super::*;
 use crate::config::{GatewaySource, compile};
-use crate::datapath::relay::frame::{HOPS_MAX, Header, What};
-use crate::datapath::relay::{Link, Owner, RelayDrop};
+use crate::datapath::relay::frame::{HOPS_MAX, Header, RelayPayload};
+use crate::datapath::relay::{Owner, RelayDrop, RelayLink};
 use crate::datapath::traps::Trap;
 
 const TEXT: &str = r#"
@@ -22,78 +22,80 @@ psk = "a pre-shared key in the file"
 
 fn traps() -> Vec<Trap> {
     let source = GatewaySource { toml: TEXT.to_owned(), ..GatewaySource::default() };
-    Trap::all_of(&compile(&source, 1).unwrap())
+    Trap::from_config(&compile(&source, 1).unwrap())
 }
 
-fn bench() -> Bench {
-    let mut bench = Bench::new();
-    bench.hold_lease(Millis(u64::MAX));
-    let mut orders: Vec<_> = Segment::all().map(|segment| Order::Serve { segment, epoch: EPOCH }).collect();
-    orders.push(Order::Traps(traps()));
-    bench.order(orders);
-    bench
+fn worker_with_traps() -> TestWorker {
+    let mut env = TestWorker::new();
+    env.hold_lease(Millis(u64::MAX));
+    let mut commands: Vec<_> =
+        Segment::all().map(|segment| WorkerCommand::Serve { segment, epoch: EPOCH }).collect();
+    commands.push(WorkerCommand::Traps(traps()));
+    env.execute(commands);
+    env
 }
 
-fn sprung(bench: &mut Bench) -> Vec<String> {
+fn triggered(env: &mut TestWorker) -> Vec<String> {
     let names = |report| match report {
-        Report::Sprung(traps) => traps.iter().map(|trap| trap.connection.to_string()).collect(),
+        WorkerReport::TrapsTriggered(traps) => traps.iter().map(|trap| trap.connection.to_string()).collect(),
         _ => vec![],
     };
-    bench.reported().into_iter().flat_map(names).collect()
+    env.reported().into_iter().flat_map(names).collect()
 }
 
 #[test]
-fn a_packet_waits_for_the_connection_that_it_begins() {
-    let mut bench = bench();
+fn packet_waits_for_connection_it_triggers() {
+    let mut env = worker_with_traps();
     for payload in [100, 200] {
-        bench.inside.deliver(&down(payload));
-        bench.lap();
+        env.inside.deliver(&downstream(payload));
+        env.run_once();
     }
-    assert_eq!(sprung(&mut bench), ["branch"], "told once for both");
-    assert!(bench.client_opens().is_empty());
-    bench.order(vec![Order::Install(Box::new(install(child(block(1_000)), path())))]);
-    assert_eq!(bench.client_opens(), [down(100), down(200)], "in their order");
-    assert_eq!(bench.dropped(DropReason::NoPolicy), 0);
+    assert_eq!(triggered(&mut env), ["branch"], "reported once for both packets");
+    assert!(env.client_opens().is_empty());
+    env.execute(vec![WorkerCommand::Install(Box::new(install(child(block(1_000)), path())))]);
+    assert_eq!(env.client_opens(), [downstream(100), downstream(200)], "in order");
+    assert_eq!(env.dropped(DropReason::NoPolicy), 0);
 }
 
 #[test]
-fn nothing_waits_for_ever_or_without_a_reason() {
-    let mut bench = bench();
-    bench.inside.deliver(&udp([10, 1, 2, 3], [10, 8, 0, 7], 10, true));
-    bench.lap();
-    assert_eq!((sprung(&mut bench).len(), bench.dropped(DropReason::NoPolicy)), (0, 1), "nobody lives there");
-    bench.inside.deliver(&down(100));
-    bench.lap();
-    bench.clock.advance(1_000);
-    bench.lap();
-    assert_eq!((sprung(&mut bench).len(), bench.dropped(DropReason::NoPolicy)), (1, 2));
-    bench.inside.deliver(&down(100));
-    bench.lap();
-    assert_eq!(sprung(&mut bench).len(), 1, "the next one asks again");
+fn unmatched_and_expired_packets_are_dropped() {
+    let mut env = worker_with_traps();
+    env.inside.deliver(&udp([10, 1, 2, 3], [10, 8, 0, 7], 10, true));
+    env.run_once();
+    assert_eq!((triggered(&mut env).len(), env.dropped(DropReason::NoPolicy)), (0, 1), "no trap matches");
+    env.inside.deliver(&downstream(100));
+    env.run_once();
+    env.clock.advance(1_000);
+    env.run_once();
+    assert_eq!((triggered(&mut env).len(), env.dropped(DropReason::NoPolicy)), (1, 2));
+    env.inside.deliver(&downstream(100));
+    env.run_once();
+    assert_eq!(triggered(&mut env).len(), 1, "the next packet triggers the trap again");
 }
 
-/// It is for another connection than the node thought that it landed on.
+/// The packet matches a different connection here than on the node that relayed it.
 #[test]
-fn what_another_node_has_passed_on_goes_no_further() {
+fn relayed_packet_is_not_relayed_again_by_trap() {
     let segment = traps()[0].segment;
-    let (outside, hand) = FakeOutside::new();
-    let link = Link { seal: Box::new(relay::Marks), outside: Box::new(outside) };
+    let (outside, socket) = FakeOutside::new();
+    let link = RelayLink { seal: Box::new(relay::FakeSeal), outside: Box::new(outside) };
     let other = Some(Owner { node: Some(relay::OTHER), epoch: EPOCH });
-    let mut bench = Bench::new();
-    bench.hold_lease(Millis(u64::MAX));
-    bench.order(vec![
-        Order::Serve { segment: SEGMENT, epoch: EPOCH },
-        Order::Link(link),
-        Order::Owners(vec![(segment, other)]),
-        Order::Traps(traps()),
+    let mut env = TestWorker::new();
+    env.hold_lease(Millis(u64::MAX));
+    env.execute(vec![
+        WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH },
+        WorkerCommand::Link(link),
+        WorkerCommand::Owners(vec![(segment, other)]),
+        WorkerCommand::Traps(traps()),
     ]);
     assert_ne!(segment, SEGMENT);
-    bench.inside.deliver(&down(100));
-    bench.lap();
-    assert_eq!(hand.take().len(), 1, "its own go to who begins the connection");
-    let header = Header { what: What::Inner, hops: HOPS_MAX, tos: 0, segment: SEGMENT, epoch: EPOCH };
-    bench.inlet.push(&header.frame(&down(100)));
-    bench.inlet.flush();
-    bench.lap();
-    assert_eq!((hand.take().len(), bench.counters.relay_dropped(RelayDrop::Hops)), (0, 1));
+    env.inside.deliver(&downstream(100));
+    env.run_once();
+    assert_eq!(socket.take().len(), 1, "local packets are relayed to the initiating node");
+    let header =
+        Header { payload: RelayPayload::Inner, hops: HOPS_MAX, tos: 0, segment: SEGMENT, epoch: EPOCH };
+    env.inlet.push(&header.frame(&downstream(100)));
+    env.inlet.flush();
+    env.run_once();
+    assert_eq!((socket.take().len(), env.counters.relay_dropped(RelayDrop::Hops)), (0, 1));
 }

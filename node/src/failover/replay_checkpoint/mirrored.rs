@@ -1,20 +1,21 @@
-//! How far children have received, told to the other nodes: what the next owner treats as seen after a crash (CL-14).
+//! Sends replay checkpoints to the other nodes, so that the next owner rejects replays after a crash (CL-14).
 //!
 //! ```text
-//!   owner: counters of children ─┬─ every 5 ms, those that changed ──> standby: Marks ──> Replay::After
-//!                                └─ every 100 ms ──> all others: Marks ──┐        ^
-//!                                                                        └────────┘ what they know of a child
+//!   owner: window edges ─┬─ changes, every 5 ms ──> standby: ReplayCheckpoints ──> Replay::After
+//!                        └─ every 100 ms ──> all others ──┐        ^
+//!                                                         └────────┘ their known checkpoints
 //! ```
 //!
-//! So a successor has marks where the standby changed or died too, and where the way to it was broken. A datagram may be
-//! lost: each mark is sent again in the next round, and all of them every second. Who hears this node again after a while has
-//! missed marks, and a new standby lacks what others know: both are told in the next moment, since a takeover may follow in the
-//! same one. Where several nodes fail, the next owner may be one that nobody has told: the others tell it what they know as soon
-//! as it has the segment. A mark that comes when it is at work already still raises its windows.
+//! A new owner thus has checkpoints even if the standby changed, died or was unreachable. Datagrams may be lost, so
+//! each checkpoint is repeated in the next round, and all are repeated every second. A peer that reconnects has missed
+//! checkpoints, and a new standby lacks those that other nodes hold: both are updated immediately, since a takeover may
+//! follow at once. After several failures the new owner may have received nothing, so the other nodes send it their
+//! checkpoints as soon as it owns the segment. A checkpoint that arrives while it is already serving still advances its
+//! window.
 //!
-//! What was received between the last mark and the crash could be accepted once more. With very many children a round takes
-//! longer, and the rounds become rarer, so that they cost no more than a fiftieth of a processor. That is counted in time of the
-//! processor: a machine that is busy with something else has no fewer rounds than it can.
+//! Packets received between the last checkpoint and the crash could be accepted again. With very many Child SAs a round
+//! takes longer, and rounds are spaced out to use at most 2% of a CPU. The cost is measured in CPU time, so other load
+//! on the machine does not space them out further.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -24,214 +25,222 @@ use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Segment};
 use raft::Cluster;
 use raft::state::{NodeId, State};
 
-use super::Marks;
+use super::ReplayCheckpoints;
 use crate::cluster::mesh::{Frame, Kind, Mesh};
-use crate::datapath::{Handle, Order, WeakHandle};
-use crate::failover::monitor::Lookout;
+use crate::datapath::{DatapathHandle, WeakDatapathHandle, WorkerCommand};
+use crate::failover::monitor::PeerMonitor;
 use crate::io::clock::thread_time;
 
-/// How often the standbys are told of what has changed.
-const EVERY: Duration = Duration::from_millis(5);
+/// Interval at which changes are sent to the standbys.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How often all others are, and how often they tell a standby what they know.
-const WIDELY_EVERY: Duration = Duration::from_millis(100);
+/// Interval at which changes are sent to all other nodes, and at which those forward them to the standby.
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often everything is told again: who could not be reached meanwhile has missed it.
-const AGAIN_EVERY: Duration = Duration::from_secs(1);
+/// Interval at which all checkpoints are resent, for peers that were unreachable.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Rounds cost at most one part in so many of a processor.
-const SHARE: u32 = 50;
+/// The pause after a round is at least this multiple of its CPU time.
+const PAUSE_FACTOR: u32 = 50;
 
-/// How long a new owner is told what others know of its children.
-const NEW_FOR: Duration = Duration::from_secs(1);
+/// Time for which other nodes send their checkpoints to a segment's new owner.
+const NEW_OWNER_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often marks of children that are gone are looked for.
-const TIDY_EVERY: Duration = Duration::from_secs(10);
+/// Interval at which the checkpoints of deleted Child SAs are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// SPI and number.
-pub(crate) const MARK_LEN: usize = 12;
+/// Encoded length of a checkpoint: SPI and sequence number.
+pub(crate) const CHECKPOINT_LEN: usize = 12;
 
-/// Marks in one datagram, which is to fit any path.
-const MARKS_MAX: usize = 96;
+/// Maximum checkpoints per datagram, small enough for any path MTU.
+const CHECKPOINTS_MAX: usize = 96;
 
-/// What was told to whom.
+/// The last checkpoint sent to each peer for each Child SA.
 #[derive(Debug, Default)]
-struct Told(HashMap<(ChildSpi, NodeId), Last>);
+struct SentCheckpoints(HashMap<(ChildSpi, NodeId), LastSent>);
 
 #[derive(Clone, Copy, Debug)]
-struct Last {
-    /// Another hearer knows nothing of what was told before, and a child may be silent for long.
-    to: Hearer,
+struct LastSent {
+    /// A different recipient needs the checkpoint again, even if the Child SA stays idle.
+    to: Recipient,
     edge: EspSeq,
-    again: bool,
+    repeat: bool,
 }
 
-/// Somebody who remembers what he was told: a process, from when it hears us until it does not.
+/// A peer's incarnation during one period of connectivity, in which it is assumed to keep what it was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Hearer {
-    process: Incarnation,
-    returns: u64,
+struct Recipient {
+    incarnation: Incarnation,
+    reconnects: u64,
 }
 
-/// Who is to be told: everybody, and above all those who stand by for a segment.
+/// The recipients of checkpoints: all peers, and in particular each segment's standby.
 #[derive(Debug, Default)]
-struct Audience {
-    others: BTreeMap<NodeId, Hearer>,
-    /// By segment: who stands by for it, and how often it has changed its owner.
-    places: Vec<(Option<NodeId>, Epoch)>,
-    /// Segments that have a new owner, and since when.
+struct Recipients {
+    others: BTreeMap<NodeId, Recipient>,
+    /// The standby and epoch of each segment.
+    placements: Vec<(Option<NodeId>, Epoch)>,
+    /// Segments with a new owner, and the time of the change.
     moved: BTreeMap<Segment, Instant>,
-    /// The state that this is of.
+    /// The state from which `placements` was derived.
     state: Arc<State>,
 }
 
-impl Audience {
-    /// True when somebody is new, has missed something, or stands by for another segment.
-    fn follow(&mut self, state: &Arc<State>, me: NodeId, lookout: &Lookout) -> bool {
+impl Recipients {
+    /// Updates the recipients. Returns true if a peer is new or has reconnected, or a placement has changed.
+    fn update(&mut self, state: &Arc<State>, me: NodeId, peer_monitor: &PeerMonitor) -> bool {
         let others = state.members().iter().filter(|member| member.id != me).map(|member| {
-            let (process, returns) = (member.incarnation, lookout.returns(member.id));
-            (member.id, Hearer { process, returns })
+            let (incarnation, reconnects) = (member.incarnation, peer_monitor.reconnects(member.id));
+            (member.id, Recipient { incarnation, reconnects })
         });
-        let others: BTreeMap<NodeId, Hearer> = others.collect();
-        let mut news = others != self.others;
+        let others: BTreeMap<NodeId, Recipient> = others.collect();
+        let mut changed = others != self.others;
         self.others = others;
         if !Arc::ptr_eq(state, &self.state) {
-            news |= self.find_places(state.segments().iter().map(|(_, grant)| (grant.standby, grant.epoch)));
+            changed |= self
+                .update_placements(state.segments().iter().map(|(_, grant)| (grant.standby, grant.epoch)));
             self.state = state.clone();
         }
-        news
+        changed
     }
 
-    /// True when there is anything new.
-    fn find_places(&mut self, places: impl Iterator<Item = (Option<NodeId>, Epoch)>) -> bool {
-        let (places, now): (Vec<_>, _) = (places.collect(), Instant::now());
-        self.moved.retain(|_, since| now.duration_since(*since) < NEW_FOR);
-        for (segment, (_, epoch)) in Segment::all().zip(&places) {
-            let before = self.places.get(usize::from(segment.0)).map(|(_, epoch)| epoch);
+    /// Stores the placements. Returns true if any changed.
+    fn update_placements(&mut self, placements: impl Iterator<Item = (Option<NodeId>, Epoch)>) -> bool {
+        let (placements, now): (Vec<_>, _) = (placements.collect(), Instant::now());
+        self.moved.retain(|_, since| now.duration_since(*since) < NEW_OWNER_PERIOD);
+        for (segment, (_, epoch)) in Segment::all().zip(&placements) {
+            let before = self.placements.get(usize::from(segment.0)).map(|(_, epoch)| epoch);
             if before != Some(epoch) {
                 self.moved.insert(segment, now);
             }
         }
-        let news = places != self.places;
-        self.places = places;
-        news
+        let changed = placements != self.placements;
+        self.placements = placements;
+        changed
     }
 
-    /// Who lacks what this node knows of a segment that `owner` serves: its standby, and one that has it since a moment ago.
-    fn lacks(&self, segment: Segment, owner: NodeId) -> [Option<NodeId>; 2] {
-        let standby = self.places.get(usize::from(segment.0)).and_then(|(standby, _)| *standby);
-        let is_new = self.moved.get(&segment).is_some_and(|since| since.elapsed() < NEW_FOR);
+    /// Returns the nodes that need this node's checkpoints for a segment: its standby, and `owner` if it is new.
+    fn targets(&self, segment: Segment, owner: NodeId) -> [Option<NodeId>; 2] {
+        let standby = self.placements.get(usize::from(segment.0)).and_then(|(standby, _)| *standby);
+        let is_new = self.moved.get(&segment).is_some_and(|since| since.elapsed() < NEW_OWNER_PERIOD);
         [standby, is_new.then_some(owner)]
     }
 }
 
-/// Tells the others, for ever.
-pub async fn send(marks: Marks, cluster: Cluster, worker: Handle, mesh: Mesh, lookout: Lookout) {
-    receive(&marks, &mesh, worker.downgrade());
+/// Sends checkpoints to the other nodes. Never returns.
+pub async fn send(
+    checkpoints: ReplayCheckpoints,
+    cluster: Cluster,
+    worker: DatapathHandle,
+    mesh: Mesh,
+    peer_monitor: PeerMonitor,
+) {
+    receive(&checkpoints, &mesh, worker.downgrade());
     let me = cluster.node();
-    let (mut told, mut audience, mut news) = (Told::default(), Audience::default(), lookout.news());
-    let (mut widely, mut again, mut tidy) =
-        (Timer::new(WIDELY_EVERY), Timer::new(AGAIN_EVERY), Timer::new(TIDY_EVERY));
+    let (mut sent_log, mut recipients, mut changed) =
+        (SentCheckpoints::default(), Recipients::default(), peer_monitor.subscribe());
+    let (mut broadcast, mut resend, mut cleanup) =
+        (Timer::new(BROADCAST_INTERVAL), Timer::new(RESEND_INTERVAL), Timer::new(CLEANUP_INTERVAL));
     loop {
-        // Nothing in a round waits, so all of it is done by one thread.
-        let begun = thread_time();
+        // A round never awaits, so it runs on one thread and its CPU time can be measured.
+        let started = thread_time();
         let state = cluster.state();
-        let widely = audience.follow(&state, me, &lookout) | widely.is_due();
-        if again.is_due() {
-            told.tell_again();
+        let broadcast = recipients.update(&state, me, &peer_monitor) | broadcast.is_due();
+        if resend.is_due() {
+            sent_log.schedule_resend();
         }
         let mut fresh: BTreeMap<NodeId, Vec<(ChildSpi, EspSeq)>> = BTreeMap::new();
-        let mut tell = |(&node, &hearer): (&NodeId, &Hearer), child: ChildSpi, edge: EspSeq| {
-            if told.is_news((node, hearer), child, edge) {
+        let mut enqueue = |(&node, &recipient): (&NodeId, &Recipient), child: ChildSpi, edge: EspSeq| {
+            if sent_log.should_send((node, recipient), child, edge) {
                 fresh.entry(node).or_default().push((child, edge));
             }
         };
         worker.edges(|child, edge| {
             let standby = state.segment(child.segment()).standby;
-            for other in audience.others.iter().filter(|(node, _)| widely || Some(**node) == standby) {
-                tell(other, child, edge);
+            for other in recipients.others.iter().filter(|(node, _)| broadcast || Some(**node) == standby) {
+                enqueue(other, child, edge);
             }
         });
-        if widely {
-            marks.each(|child, edge| {
+        if broadcast {
+            checkpoints.for_each(|child, edge| {
                 let owner = state.segment(child.segment()).owner.map(|owner| owner.node);
                 let Some(owner) = owner.filter(|owner| *owner != me) else { return };
-                let lacking = audience.lacks(child.segment(), owner);
-                for other in audience.others.iter().filter(|(node, _)| lacking.contains(&Some(**node))) {
-                    tell(other, child, edge);
+                let lacking = recipients.targets(child.segment(), owner);
+                for other in recipients.others.iter().filter(|(node, _)| lacking.contains(&Some(**node))) {
+                    enqueue(other, child, edge);
                 }
             });
         }
-        for (node, marks) in fresh {
-            for part in marks.chunks(MARKS_MAX) {
-                // Without a way the drop is counted, and all is told again soon.
-                mesh.send(node, Kind::Marks, &encode(part));
+        for (node, checkpoints) in fresh {
+            for part in checkpoints.chunks(CHECKPOINTS_MAX) {
+                // If the peer is unreachable, the drop is counted and the checkpoints are resent soon.
+                mesh.send(node, Kind::Checkpoints, &encode(part));
             }
         }
-        if tidy.is_due() {
-            let is_there = |child: ChildSpi| state.find_child(child).is_some();
-            told.0.retain(|&(child, _), _| is_there(child));
-            marks.retain(is_there);
+        if cleanup.is_due() {
+            let exists = |child: ChildSpi| state.find_child(child).is_some();
+            sent_log.0.retain(|&(child, _), _| exists(child));
+            checkpoints.retain(exists);
         }
-        let spent = thread_time().saturating_sub(begun);
+        let spent = thread_time().saturating_sub(started);
         tokio::select! {
-            () = tokio::time::sleep(EVERY.max(spent * SHARE)) => {}
-            // Somebody may hear us again.
-            Ok(()) = news.changed() => {}
+            () = tokio::time::sleep(STANDBY_INTERVAL.max(spent * PAUSE_FACTOR)) => {}
+            // A peer may have reconnected.
+            Ok(()) = changed.changed() => {}
         }
     }
 }
 
-/// Takes in what owners tell this node as their standby, or as their successor: a mark may have been on its way while the
-/// segment was taken over.
-fn receive(marks: &Marks, mesh: &Mesh, worker: WeakHandle) {
-    let marks = marks.clone();
-    mesh.on(Kind::Marks, move |frames: &[Frame], arena: &mut [u8]| {
+/// Registers the receiver of checkpoints. They also advance the windows of installed Child SAs, because a checkpoint
+/// may be in flight during a takeover.
+fn receive(checkpoints: &ReplayCheckpoints, mesh: &Mesh, worker: WeakDatapathHandle) {
+    let checkpoints = checkpoints.clone();
+    mesh.set_sink(Kind::Checkpoints, move |frames: &[Frame], arena: &mut [u8]| {
         let worker = worker.upgrade();
         for frame in frames {
             let text = &arena[frame.text.clone()];
-            marks.raise(decode(text));
+            checkpoints.raise(decode(text));
             for (child, edge) in decode(text) {
                 if let Some(worker) = worker.as_ref().filter(|worker| worker.is_behind(child, edge)) {
-                    // Without room the next round tells it again.
-                    worker.offer(child.segment(), vec![Order::RaiseEdge { child, edge }]);
+                    // If the queue is full, a later round repeats the checkpoint.
+                    worker.try_send(child.segment(), vec![WorkerCommand::RaiseEdge { child, edge }]);
                 }
             }
         }
     });
 }
 
-impl Told {
-    /// True when the edge has moved on since that hearer was told, and once more after that.
-    fn is_news(&mut self, (node, to): (NodeId, Hearer), child: ChildSpi, edge: EspSeq) -> bool {
+impl SentCheckpoints {
+    /// Returns true if the edge has advanced since it was last sent to this recipient, and once more after that.
+    fn should_send(&mut self, (node, to): (NodeId, Recipient), child: ChildSpi, edge: EspSeq) -> bool {
         match self.0.get_mut(&(child, node)) {
-            Some(last) if last.to == to && edge <= last.edge => std::mem::take(&mut last.again),
+            Some(last) if last.to == to && edge <= last.edge => std::mem::take(&mut last.repeat),
             _ if edge == EspSeq(0) => false,
             _ => {
-                self.0.insert((child, node), Last { to, edge, again: true });
+                self.0.insert((child, node), LastSent { to, edge, repeat: true });
                 true
             }
         }
     }
 
-    fn tell_again(&mut self) {
-        self.0.values_mut().for_each(|last| last.again = true);
+    fn schedule_resend(&mut self) {
+        self.0.values_mut().for_each(|last| last.repeat = true);
     }
 }
 
-/// Something that is done now and then, in rounds that may take longer than that.
+/// A periodic deadline, polled from rounds that may take longer than the period.
 struct Timer {
-    every: Duration,
+    interval: Duration,
     last: Instant,
 }
 
 impl Timer {
-    fn new(every: Duration) -> Timer {
-        Timer { every, last: Instant::now() }
+    fn new(interval: Duration) -> Timer {
+        Timer { interval, last: Instant::now() }
     }
 
     fn is_due(&mut self) -> bool {
-        let due = self.last.elapsed() >= self.every;
+        let due = self.last.elapsed() >= self.interval;
         if due {
             self.last = Instant::now();
         }
@@ -239,20 +248,20 @@ impl Timer {
     }
 }
 
-pub(crate) fn encode(marks: &[(ChildSpi, EspSeq)]) -> Vec<u8> {
-    let mut octets = Vec::with_capacity(marks.len() * MARK_LEN);
-    for (child, edge) in marks {
+pub(crate) fn encode(checkpoints: &[(ChildSpi, EspSeq)]) -> Vec<u8> {
+    let mut octets = Vec::with_capacity(checkpoints.len() * CHECKPOINT_LEN);
+    for (child, edge) in checkpoints {
         octets.extend_from_slice(&child.0.to_be_bytes());
         octets.extend_from_slice(&edge.0.to_be_bytes());
     }
     octets
 }
 
-/// What is too short for a mark at the end says nothing.
+/// Decodes checkpoints, ignoring a truncated one at the end.
 pub(crate) fn decode(octets: &[u8]) -> impl Iterator<Item = (ChildSpi, EspSeq)> {
-    let (marks, _) = octets.as_chunks::<MARK_LEN>();
-    marks.iter().filter_map(|mark| {
-        let (child, edge) = mark.split_first_chunk::<4>()?;
+    let (checkpoints, _) = octets.as_chunks::<CHECKPOINT_LEN>();
+    checkpoints.iter().filter_map(|checkpoint| {
+        let (child, edge) = checkpoint.split_first_chunk::<4>()?;
         let edge = u64::from_be_bytes(edge.try_into().ok()?);
         Some((ChildSpi(u32::from_be_bytes(*child)), EspSeq(edge)))
     })
@@ -265,72 +274,77 @@ mod tests {
 
     const A: ChildSpi = ChildSpi(0x0700_0001);
     const B: ChildSpi = ChildSpi(0x0700_0002);
-    const STANDBY: (NodeId, Hearer) = (NodeId(2), Hearer { process: Incarnation(7), returns: 0 });
+    const STANDBY: (NodeId, Recipient) =
+        (NodeId(2), Recipient { incarnation: Incarnation(7), reconnects: 0 });
 
     #[test]
-    fn what_changed_is_told_twice_and_what_did_not_is_not() {
-        let mut told = Told::default();
+    fn changed_checkpoint_is_sent_exactly_twice() {
+        let mut sent_log = SentCheckpoints::default();
         let rounds =
             [(0, false), (5, true), (5, true), (5, false), (9, true), (12, true), (12, true), (12, false)];
-        for (round, (edge, news)) in rounds.into_iter().enumerate() {
-            assert_eq!(told.is_news(STANDBY, A, EspSeq(edge)), news, "round {round}");
+        for (round, (edge, changed)) in rounds.into_iter().enumerate() {
+            assert_eq!(sent_log.should_send(STANDBY, A, EspSeq(edge)), changed, "round {round}");
         }
-        assert!(told.is_news(STANDBY, B, EspSeq(1)), "each child for itself");
-        assert!(!told.is_news(STANDBY, A, EspSeq(5)), "who knows less has no news");
-        told.tell_again();
-        assert!(told.is_news(STANDBY, A, EspSeq(12)), "it may have missed that");
+        assert!(sent_log.should_send(STANDBY, B, EspSeq(1)), "Child SAs are tracked separately");
+        assert!(!sent_log.should_send(STANDBY, A, EspSeq(5)), "a lower edge is not sent");
+        sent_log.schedule_resend();
+        assert!(sent_log.should_send(STANDBY, A, EspSeq(12)), "a resend repeats the checkpoint");
     }
 
-    /// Else all that a silent client has ever sent could come in once more after a crash. Who was cut off for a while is another
-    /// one, too: what it was told meanwhile is lost.
+    /// Otherwise all past packets of an idle client could be replayed after a crash. A peer that was disconnected
+    /// counts as a new recipient, because it missed the checkpoints sent meanwhile.
     #[test]
-    fn another_standby_is_told_of_silent_children_too() {
-        let mut told = Told::default();
-        let hearer = |process, returns| Hearer { process: Incarnation(process), returns };
-        for standby in
-            [STANDBY, (NodeId(2), hearer(7, 1)), (NodeId(3), hearer(8, 1)), (NodeId(3), hearer(9, 1))]
-        {
-            let rounds = [true, true, false].map(|_| told.is_news(standby, A, EspSeq(5)));
+    fn new_standby_receives_checkpoints_of_idle_sas() {
+        let mut sent_log = SentCheckpoints::default();
+        let recipient =
+            |incarnation, reconnects| Recipient { incarnation: Incarnation(incarnation), reconnects };
+        for standby in [
+            STANDBY,
+            (NodeId(2), recipient(7, 1)),
+            (NodeId(3), recipient(8, 1)),
+            (NodeId(3), recipient(9, 1)),
+        ] {
+            let rounds = [true, true, false].map(|_| sent_log.should_send(standby, A, EspSeq(5)));
             assert_eq!(rounds, [true, true, false], "{standby:?}");
         }
     }
 
-    /// Its standby may have been the next to fail, and so it was given to one that nobody had told.
+    /// If the standby also failed, the segment may go to a node that has no checkpoints for it.
     #[test]
-    fn a_new_owner_is_told_what_others_know() {
-        let mut audience = Audience::default();
+    fn new_owner_receives_checkpoints_from_other_nodes() {
+        let mut recipients = Recipients::default();
         let (standby, owner, segment) = (Some(NodeId(2)), NodeId(3), Segment(7));
-        let places = |epoch: u32| {
+        let placements = |epoch: u32| {
             Segment::all().map(move |it| (standby, Epoch(if it == segment { epoch } else { 1 })))
         };
-        assert!(audience.find_places(places(1)) && !audience.find_places(places(1)));
-        audience.moved.clear();
-        assert_eq!(audience.lacks(segment, owner), [standby, None]);
-        assert!(audience.find_places(places(2)));
-        assert_eq!(audience.lacks(segment, owner), [standby, Some(owner)]);
-        assert_eq!(audience.lacks(Segment(8), owner), [standby, None]);
-        audience.moved.insert(segment, Instant::now().checked_sub(NEW_FOR).unwrap());
-        assert_eq!(audience.lacks(segment, owner), [standby, None], "it has had its time");
+        assert!(recipients.update_placements(placements(1)) && !recipients.update_placements(placements(1)));
+        recipients.moved.clear();
+        assert_eq!(recipients.targets(segment, owner), [standby, None]);
+        assert!(recipients.update_placements(placements(2)));
+        assert_eq!(recipients.targets(segment, owner), [standby, Some(owner)]);
+        assert_eq!(recipients.targets(Segment(8), owner), [standby, None]);
+        recipients.moved.insert(segment, Instant::now().checked_sub(NEW_OWNER_PERIOD).unwrap());
+        assert_eq!(recipients.targets(segment, owner), [standby, None], "the owner is no longer new");
     }
 
     #[test]
-    fn marks_survive_the_wire_and_only_rise() {
+    fn checkpoints_round_trip_and_never_decrease() {
         let dir = tempfile::tempdir().unwrap();
-        let marks = Marks::open(dir.path());
+        let checkpoints = ReplayCheckpoints::open(dir.path());
         let sent = [(A, EspSeq(1 << 40)), (B, EspSeq(7))];
         let mut octets = encode(&sent);
         octets.extend([1, 2, 3]);
-        marks.raise(decode(&octets));
-        marks.raise(decode(&encode(&[(A, EspSeq(3)), (B, EspSeq(8))])));
-        assert_eq!((marks.last(A), marks.last(B)), (Some(EspSeq(1 << 40)), Some(EspSeq(8))));
-        marks.retain(|child| child != A);
-        assert_eq!((marks.last(A), marks.last(B)), (None, Some(EspSeq(8))));
+        checkpoints.raise(decode(&octets));
+        checkpoints.raise(decode(&encode(&[(A, EspSeq(3)), (B, EspSeq(8))])));
+        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (Some(EspSeq(1 << 40)), Some(EspSeq(8))));
+        checkpoints.retain(|child| child != A);
+        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (None, Some(EspSeq(8))));
     }
 
     #[test]
     fn golden_marks() {
-        let marks = [(A, EspSeq(1 << 40)), (B, EspSeq(7))];
-        let old = golden::same("mesh/marks.v1.bin", &encode(&marks));
-        assert_eq!(decode(&old).collect::<Vec<_>>(), marks);
+        let checkpoints = [(A, EspSeq(1 << 40)), (B, EspSeq(7))];
+        let old = golden::same("mesh/marks.v1.bin", &encode(&checkpoints));
+        assert_eq!(decode(&old).collect::<Vec<_>>(), checkpoints);
     }
 }

@@ -1,12 +1,13 @@
-//! How far each child has received, written down often and without a flush: what a process that comes back after a
-//! crash treats as seen already (CL-14, `bounded`).
+//! Replay checkpoints: the right edge of each Child SA's anti-replay window, written often and without fsync. After a
+//! crash, the next process treats all numbers up to the checkpoint as received (CL-14, `bounded`).
 //!
-//! The file survives the process, not the machine; after a power loss the marks are those that the disk happens to
-//! have, and the window opens further back. One line a child: `SPI number`, both hex. Written whole into a
-//! neighbour and renamed, so it is never half. What was received between the last writing and the crash could be
-//! accepted once more: at most `EVERY` of traffic.
+//! The file survives a process crash but not necessarily a power loss, after which the checkpoints may be older. It has
+//! one line per Child SA: SPI and sequence number, both in hex. It is written to a temporary file and renamed, so it is
+//! never partial. Packets received between the last write and the crash, at most `WRITE_INTERVAL` of traffic, could be
+//! accepted again.
 //!
-//! A second copy lies beside the high-water mark: a restored `data_dir` can have older marks although its log is complete.
+//! A second copy is stored beside the high-water mark, because a restored `data_dir` can have a complete log but older
+//! checkpoints.
 
 pub mod mirrored;
 
@@ -21,85 +22,85 @@ use ipsec::types::{ChildSpi, EspSeq};
 use raft::Cluster;
 use raft::state::{ClusterId, NodeId, State};
 
-use crate::datapath::Handle;
+use crate::datapath::DatapathHandle;
 
-/// How often the marks are written while there is traffic.
-pub const EVERY: Duration = Duration::from_millis(100);
+/// Interval between writes while there is traffic.
+pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// In the data directory.
+/// Name of the file in the data directory.
 const FILE: &str = "replay.marks";
 
 #[derive(Clone, Debug)]
-pub struct Marks {
+pub struct ReplayCheckpoints {
     path: Arc<PathBuf>,
-    /// Outside the data directory.
+    /// Path of the copy outside the data directory.
     copy: Option<Arc<PathBuf>>,
-    /// As read at the start, and as told by owners for which this node stands by.
-    old: Arc<Mutex<HashMap<ChildSpi, EspSeq>>>,
+    /// The checkpoints read at start-up or received from other nodes.
+    known: Arc<Mutex<HashMap<ChildSpi, EspSeq>>>,
 }
 
-impl Marks {
-    /// Removes what is in `data_dir`, of a cluster that this node has left.
+impl ReplayCheckpoints {
+    /// Removes the file from `data_dir`, after this node has left its cluster.
     pub fn remove(data_dir: &Path) {
         let path = data_dir.join(FILE);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(%error, file = %path.display(), "cannot remove the replay marks");
+                tracing::warn!(%error, file = %path.display(), "cannot remove the replay checkpoints");
             }
             _ => {}
         }
     }
 
-    /// The marks of the process before this one; none when there is no file or it is not ours to understand.
-    pub fn open(data_dir: &Path) -> Marks {
+    /// Loads the previous process's checkpoints, ignoring a missing file and invalid lines.
+    pub fn open(data_dir: &Path) -> ReplayCheckpoints {
         let path = data_dir.join(FILE);
         let old = read(&path).into_iter().collect();
-        Marks { path: Arc::new(path), copy: None, old: Arc::new(Mutex::new(old)) }
+        ReplayCheckpoints { path: Arc::new(path), copy: None, known: Arc::new(Mutex::new(old)) }
     }
 
-    /// Also keeps the marks of `node` in `mark_dir`, and starts from the higher ones of the two files.
-    pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> Marks {
+    /// Also stores the checkpoints of `node` in `mark_dir`, and starts from the higher values of the two files.
+    pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
         let copy = mark_dir.join(format!("high-water-replay-{cluster}-{}", node.0));
         self.raise(read(&copy).into_iter());
-        Marks { copy: Some(Arc::new(copy)), ..self }
+        ReplayCheckpoints { copy: Some(Arc::new(copy)), ..self }
     }
 
-    /// The highest number that the process or the owner before this one is known to have received on this child.
+    /// Returns the highest sequence number that a previous process or owner is known to have received on a Child SA.
     pub fn last(&self, child: ChildSpi) -> Option<EspSeq> {
-        self.old.lock().unwrap_or_else(PoisonError::into_inner).get(&child).copied()
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&child).copied()
     }
 
-    /// What the owner has told this node as its standby. A mark never falls.
-    pub fn raise(&self, told: impl Iterator<Item = (ChildSpi, EspSeq)>) {
-        let mut marks = self.old.lock().unwrap_or_else(PoisonError::into_inner);
-        for (child, edge) in told {
-            let mark = marks.entry(child).or_default();
-            *mark = (*mark).max(edge);
+    /// Merges checkpoints from another source. A checkpoint never decreases.
+    pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
+        let mut checkpoints = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        for (child, edge) in received {
+            let checkpoint = checkpoints.entry(child).or_default();
+            *checkpoint = (*checkpoint).max(edge);
         }
     }
 
-    /// What is known here of children that others serve, and what this node began with of its own.
-    pub fn each(&self, mut tell: impl FnMut(ChildSpi, EspSeq)) {
-        let marks = self.old.lock().unwrap_or_else(PoisonError::into_inner);
-        marks.iter().for_each(|(&child, &edge)| tell(child, edge));
+    /// Visits the known checkpoints: those of other nodes' Child SAs, and the initial ones of this node's.
+    pub fn for_each(&self, mut visit: impl FnMut(ChildSpi, EspSeq)) {
+        let checkpoints = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        checkpoints.iter().for_each(|(&child, &edge)| visit(child, edge));
     }
 
-    /// Forgets those of the others.
+    /// Keeps only the checkpoints for which `keep` returns true.
     pub fn retain(&self, keep: impl Fn(ChildSpi) -> bool) {
-        self.old.lock().unwrap_or_else(PoisonError::into_inner).retain(|&child, _| keep(child));
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).retain(|&child, _| keep(child));
     }
 
     pub fn forget(&self, child: ChildSpi) {
-        self.old.lock().unwrap_or_else(PoisonError::into_inner).remove(&child);
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(&child);
     }
 
-    /// Writes for ever. An error costs a warning, not the node: marks are a bound, not a promise.
-    pub async fn keep(self, cluster: Cluster, worker: Handle) {
-        let mut every = tokio::time::interval(EVERY);
+    /// Writes the checkpoints periodically. An error is only logged, because checkpoints are best effort.
+    pub async fn run_writer(self, cluster: Cluster, worker: DatapathHandle) {
+        let mut ticker = tokio::time::interval(WRITE_INTERVAL);
         let mut written = String::new();
         let mut failing = false;
         loop {
-            every.tick().await;
+            ticker.tick().await;
             let text = self.text(edges(&cluster.state(), &worker));
             if text == written {
                 continue;
@@ -111,7 +112,7 @@ impl Marks {
                 }
                 Err(error) if !failing => {
                     failing = true;
-                    tracing::warn!(%error, file = %self.path.display(), "cannot write the replay marks");
+                    tracing::warn!(%error, file = %self.path.display(), "cannot write the replay checkpoints");
                 }
                 Err(_) => {}
             }
@@ -119,13 +120,13 @@ impl Marks {
     }
 
     fn text(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>) -> String {
-        let mut marks: HashMap<ChildSpi, EspSeq> =
-            self.old.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut checkpoints: HashMap<ChildSpi, EspSeq> =
+            self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
         for (child, edge) in edges {
-            let mark = marks.entry(child).or_default();
-            *mark = (*mark).max(edge);
+            let checkpoint = checkpoints.entry(child).or_default();
+            *checkpoint = (*checkpoint).max(edge);
         }
-        let mut sorted: Vec<_> = marks.into_iter().collect();
+        let mut sorted: Vec<_> = checkpoints.into_iter().collect();
         sorted.sort();
         sorted.into_iter().fold(String::new(), |mut text, (child, edge)| {
             // Writing into a String cannot fail.
@@ -149,8 +150,8 @@ fn read(path: &Path) -> Vec<(ChildSpi, EspSeq)> {
     std::fs::read_to_string(path).unwrap_or_default().lines().filter_map(parse).collect()
 }
 
-/// How far the children that are served here have received.
-fn edges<'a>(state: &'a State, worker: &'a Handle) -> impl Iterator<Item = (ChildSpi, EspSeq)> + 'a {
+/// Returns the right window edge of each Child SA that this node serves.
+fn edges<'a>(state: &'a State, worker: &'a DatapathHandle) -> impl Iterator<Item = (ChildSpi, EspSeq)> + 'a {
     state.records().flat_map(|record| &record.children).filter_map(|child| {
         let stats = worker.known_stats(child.spi_in)?;
         Some((child.spi_in, EspSeq(stats.edge.load(Ordering::Relaxed))))
@@ -168,43 +169,47 @@ mod tests {
     use crate::golden;
 
     #[test]
-    fn the_next_process_knows_the_marks() {
+    fn checkpoints_survive_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let marks = Marks::open(dir.path());
+        let checkpoints = ReplayCheckpoints::open(dir.path());
         let edges = [(ChildSpi(0x0a00_0001), EspSeq(0x1_0000_0002))];
-        marks.write(&marks.text(edges.into_iter())).unwrap();
+        checkpoints.write(&checkpoints.text(edges.into_iter())).unwrap();
 
-        let next = Marks::open(dir.path());
+        let next = ReplayCheckpoints::open(dir.path());
         assert_eq!(next.last(ChildSpi(0x0a00_0001)), Some(EspSeq(0x1_0000_0002)));
         assert_eq!(next.last(ChildSpi(0x0a00_0002)), None);
-        assert!(next.text(std::iter::empty()).contains("0a000001"), "kept until somebody takes it up");
+        assert!(
+            next.text(std::iter::empty()).contains("0a000001"),
+            "kept although the Child SA is not installed"
+        );
     }
 
     #[test]
-    fn restored_data_dir_does_not_lower_the_marks() {
+    fn restored_data_dir_does_not_lower_checkpoints() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let open = || Marks::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
+        let open =
+            || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
         open().write("0a000001 90\n").unwrap();
         std::fs::write(data.path().join(FILE), "0a000001 5\n").unwrap();
         assert_eq!(open().last(ChildSpi(0x0a00_0001)), Some(EspSeq(0x90)));
     }
 
     #[test]
-    fn garbage_is_passed_over() {
+    fn invalid_lines_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("replay.marks"), "zz 1\n0a000001 5\n\n0a000002\n").unwrap();
-        let marks = Marks::open(dir.path());
-        assert_eq!(marks.last(ChildSpi(0x0a00_0001)), Some(EspSeq(5)));
-        assert_eq!(marks.last(ChildSpi(0x0a00_0002)), None);
+        let checkpoints = ReplayCheckpoints::open(dir.path());
+        assert_eq!(checkpoints.last(ChildSpi(0x0a00_0001)), Some(EspSeq(5)));
+        assert_eq!(checkpoints.last(ChildSpi(0x0a00_0002)), None);
     }
 
     #[test]
     fn golden_file() {
         let dir = tempfile::tempdir().unwrap();
         let edges = [(ChildSpi(0x0a00_0001), EspSeq(0x1_0000_0002)), (ChildSpi(0x0a00_0002), EspSeq(7))];
-        let now = Marks::open(dir.path()).text(edges.into_iter());
+        let now = ReplayCheckpoints::open(dir.path()).text(edges.into_iter());
         std::fs::write(dir.path().join(FILE), golden::same("replay-marks.v1.txt", now.as_bytes())).unwrap();
-        let old = Marks::open(dir.path());
+        let old = ReplayCheckpoints::open(dir.path());
         assert!(edges.iter().all(|&(child, edge)| old.last(child) == Some(edge)));
     }
 }

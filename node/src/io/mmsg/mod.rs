@@ -1,7 +1,7 @@
-//! The system calls recvmmsg and sendmmsg with their arrays, shared by UDP and raw sockets.
+//! Wrappers for recvmmsg and sendmmsg and their arrays, shared by UDP and raw sockets.
 //!
-//! The arrays are allocated once per socket; their pointers are set right before each call and not used after it.
-//! Control data and addresses are read and written as octets, so that `unsafe` is left for the calls themselves.
+//! The arrays are allocated once per socket. Their pointers are set immediately before each call and not used
+//! afterwards. Control data and addresses are handled as bytes, which confines `unsafe` to the calls themselves.
 
 mod name;
 mod recv;
@@ -13,20 +13,20 @@ use std::ptr;
 pub(super) use recv::Receiver;
 pub(super) use send::Sender;
 
-/// What a socket is, as far as its messages differ.
+/// The socket type, which determines the message layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Udp,
-    /// Protocol 50: no ports, no segmentation; over IPv4 each packet received begins with its IP header.
+    /// Protocol 50: no ports, no segmentation offload. Over IPv4, each received packet starts with its IP header.
     Esp,
 }
 
 const CMSG_HEADER: usize = size_of::<libc::cmsghdr>();
 
-/// Room for five entries of control data of up to eight octets each.
+/// Space for five control messages of up to eight bytes each.
 const CONTROL_LEN: usize = 5 * (CMSG_HEADER + 8);
 
-/// Control data, aligned as the kernel wants it.
+/// Control data with the alignment that the kernel requires.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(8))]
 struct Control([u8; CONTROL_LEN]);
@@ -39,8 +39,8 @@ struct Arrays<const N: usize> {
     controls: Box<[Control]>,
 }
 
-// SAFETY: the raw pointers inside are set before each call and mean nothing between calls, so the arrays may move to
-// another thread together with the socket that owns them.
+// SAFETY: the raw pointers are set before each call and unused between calls, so the arrays may move to another thread
+// with the socket that owns them.
 unsafe impl<const N: usize> Send for Arrays<N> {}
 
 impl<const N: usize> Arrays<N> {
@@ -56,7 +56,7 @@ impl<const N: usize> Arrays<N> {
         }
     }
 
-    /// Sets message `at` up: its memory, and the lengths of its address and of its control data.
+    /// Prepares message `at` with its buffer and the lengths of its address and control data.
     fn set(&mut self, at: usize, memory: *mut u8, len: usize, name_len: usize, control_len: usize) {
         debug_assert!(control_len <= CONTROL_LEN && name_len <= name::LEN);
         self.parts[at] = libc::iovec { iov_base: memory.cast(), iov_len: len };
@@ -73,8 +73,8 @@ impl<const N: usize> Arrays<N> {
     }
 }
 
-/// Errors after which the socket goes on working: nothing there, interrupted, or what an ICMP message left behind.
-fn passes(error: &io::Error) -> bool {
+/// Returns true if the socket remains usable after `error`: no data, interrupted, or a pending ICMP error.
+fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(

@@ -1,4 +1,4 @@
-//! Socket addresses as the kernel has them (`sockaddr_in`, `sockaddr_in6`), read and written as octets.
+//! Kernel socket addresses (`sockaddr_in`, `sockaddr_in6`), read and written as bytes.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 
@@ -7,13 +7,13 @@ pub(super) const LEN: usize = size_of::<libc::sockaddr_in6>();
 
 const _: () = assert!(LEN_V4 == 16 && LEN == 28);
 
-/// Room for either.
+/// Storage for an address of either family.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C, align(8))]
 pub(super) struct Name([u8; LEN]);
 
 impl Name {
-    /// The address in the first `len` octets; `None` if it is of another family or too short.
+    /// Parses the address in the first `len` bytes. Returns `None` if it is too short or of another family.
     pub fn read(&self, len: usize) -> Option<SocketAddr> {
         let octets = self.0.get(..len)?;
         let port = u16::from_be_bytes(*octets.get(2..)?.first_chunk()?);
@@ -25,14 +25,14 @@ impl Name {
             libc::AF_INET6 => {
                 let ip: [u8; 16] = *octets.get(8..)?.first_chunk()?;
                 let scope = u32::from_ne_bytes(*octets.get(24..)?.first_chunk()?);
-                // The flow label is the sender's business; kept, it would come back in every reply.
+                // Discard the sender's flow label, which would otherwise be echoed in every reply.
                 Some(SocketAddrV6::new(Ipv6Addr::from(ip), port, 0, scope).into())
             }
             _ => None,
         }
     }
 
-    /// Writes an address; its length.
+    /// Writes an address and returns its length.
     pub fn write(&mut self, address: SocketAddr, port: u16) -> usize {
         self.0 = [0; LEN];
         self.0[2..4].copy_from_slice(&port.to_be_bytes());
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_survives_and_a_short_one_is_refused() {
+    fn address_round_trips_and_truncated_one_is_rejected() {
         for address in ["192.0.2.1:4500", "[2001:db8::1]:500", "[fe80::1%3]:4500"] {
             let address: SocketAddr = address.parse().unwrap();
             let mut name = Name([0xaa; LEN]);

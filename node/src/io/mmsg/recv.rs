@@ -1,32 +1,32 @@
 //! recvmmsg into a `RecvBatch`.
 //!
-//! What the kernel cut off is dropped: of a datagram (MSG_TRUNC) the rest is lost, and without the control data
-//! (MSG_CTRUNC) nobody knows the size of the aggregated datagrams. Errors that an ICMP message caused are not ours.
+//! Truncated messages are dropped: with MSG_TRUNC part of the datagram is lost, and with MSG_CTRUNC the size of the
+//! aggregated datagrams is unknown. Socket errors caused by ICMP messages are ignored.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
-use super::{Arrays, CMSG_HEADER, CONTROL_LEN, Kind, name, passes};
-use crate::io::batch::{Filled, RECV_SLOTS, RecvBatch, SLOT_LEN};
+use super::{Arrays, CMSG_HEADER, CONTROL_LEN, Kind, is_transient, name};
+use crate::io::batch::{RECV_SLOTS, RecvBatch, SLOT_LEN, SlotMeta};
 use crate::io::drops::{Drop, Drops};
 
-/// Slots offered while aggregates are large: more would only push each other out of the cache.
+/// Number of slots offered while aggregates are large. More would evict each other from the cache.
 const SLOTS_LARGE: usize = 8;
 
-/// From this mean size on, what comes in counts as large.
-const LARGE: usize = 8_192;
+/// Mean message size in bytes from which aggregates count as large.
+const LARGE_AGGREGATE_LEN: usize = 8_192;
 
-/// Receives in batches.
+/// A batched receiver.
 pub(crate) struct Receiver {
     arrays: Arrays<RECV_SLOTS>,
     kind: Kind,
-    /// How many slots the next call offers.
+    /// Number of slots offered in the next call.
     slots: usize,
-    /// The kernel's own count of datagrams that it has thrown away, as last told.
+    /// The last reported value of the kernel's drop counter.
     overflow: u32,
-    /// Why it did.
-    overflow_is: Drop,
+    /// The reason under which kernel drops are counted.
+    overflow_reason: Drop,
 }
 
 impl Receiver {
@@ -36,16 +36,16 @@ impl Receiver {
             kind,
             slots: RECV_SLOTS,
             overflow: 0,
-            overflow_is: Drop::ReceiveQueue,
+            overflow_reason: Drop::ReceiveQueue,
         }
     }
 
-    /// From now on a filter throws datagrams away, too.
-    pub fn is_filtered(&mut self) {
-        self.overflow_is = Drop::Filtered;
+    /// Counts subsequent kernel drops as filter drops.
+    pub fn mark_filtered(&mut self) {
+        self.overflow_reason = Drop::Filtered;
     }
 
-    /// Replaces the batch; the number of datagrams. Errors that pass by themselves count as nothing received.
+    /// Refills the batch and returns the number of datagrams, or 0 after a transient error.
     pub fn receive(
         &mut self,
         fd: BorrowedFd<'_>,
@@ -56,8 +56,8 @@ impl Receiver {
         for slot in 0..self.slots {
             self.arrays.set(slot, batch.slot(slot).as_mut_ptr(), SLOT_LEN, name::LEN, CONTROL_LEN);
         }
-        // SAFETY: the first `slots` messages point to distinct memory of the batch and of our arrays, with its true
-        // lengths; all of it outlives the call, and nothing else refers to it during the call.
+        // SAFETY: the first `slots` messages point to disjoint buffers in the batch and the arrays, with correct
+        // lengths. All buffers outlive the call, and nothing else references them during it.
         let number = unsafe {
             libc::recvmmsg(
                 fd.as_raw_fd(),
@@ -69,7 +69,7 @@ impl Receiver {
         };
         if number < 0 {
             let error = io::Error::last_os_error();
-            return if passes(&error) { Ok(0) } else { Err(error) };
+            return if is_transient(&error) { Ok(0) } else { Err(error) };
         }
         let number = number as usize;
         let mut octets = 0;
@@ -77,7 +77,7 @@ impl Receiver {
             octets += self.arrays.messages[slot].msg_len as usize;
             self.accept(slot, batch, drops);
         }
-        let large = number > 0 && octets / number >= LARGE;
+        let large = number > 0 && octets / number >= LARGE_AGGREGATE_LEN;
         self.slots = if large { SLOTS_LARGE } else { RECV_SLOTS };
         Ok(batch.len())
     }
@@ -86,9 +86,9 @@ impl Receiver {
         let message = &self.arrays.messages[slot];
         let (flags, len) = (message.msg_hdr.msg_flags, message.msg_len as usize);
         let control_len = message.msg_hdr.msg_controllen.min(CONTROL_LEN);
-        let told = Told::parse(&self.arrays.controls[slot].0[..control_len]);
-        if let Some(overflow) = told.overflow {
-            drops.count(self.overflow_is, u64::from(overflow.wrapping_sub(self.overflow)));
+        let control_data = ControlData::parse(&self.arrays.controls[slot].0[..control_len]);
+        if let Some(overflow) = control_data.overflow {
+            drops.count(self.overflow_reason, u64::from(overflow.wrapping_sub(self.overflow)));
             self.overflow = overflow;
         }
         if flags & libc::MSG_TRUNC != 0 || len > SLOT_LEN {
@@ -100,20 +100,20 @@ impl Receiver {
         let Some(mut peer) = self.arrays.names[slot].read(message.msg_hdr.msg_namelen as usize) else {
             return drops.count(Drop::BadSource, 1);
         };
-        let mut filled = Filled { peer, tos: told.tos, skip: 0, len, stride: told.stride };
+        let mut filled = SlotMeta { peer, tos: control_data.tos, skip: 0, len, stride: control_data.stride };
         match self.kind {
-            // Nobody can be answered there.
+            // No reply can be sent to port 0.
             Kind::Udp if peer.port() == 0 => return drops.count(Drop::BadSource, 1),
             Kind::Udp => {}
             Kind::Esp => {
-                // For raw sockets over IPv6 the kernel tells the protocol as port.
+                // For raw IPv6 sockets the kernel reports the protocol number as the port.
                 peer.set_port(0);
-                filled = Filled { peer, stride: 0, ..filled };
+                filled = SlotMeta { peer, stride: 0, ..filled };
                 if peer.is_ipv4() {
                     let Some((skip, tos)) = ipv4_header(&batch.slot(slot)[..len]) else {
                         return drops.count(Drop::BadHeader, 1);
                     };
-                    filled = Filled { tos, skip, len: len - skip, ..filled };
+                    filled = SlotMeta { tos, skip, len: len - skip, ..filled };
                 }
             }
         }
@@ -121,43 +121,45 @@ impl Receiver {
     }
 }
 
-/// Length and TOS octet of the IPv4 header that a raw socket gets; `None` if it is not whole.
+/// Returns the length and TOS octet of the IPv4 header from a raw socket, or `None` if it is incomplete.
 fn ipv4_header(packet: &[u8]) -> Option<(usize, u8)> {
     let first = *packet.first()?;
     let len = usize::from(first & 0x0f) * 4;
     (first >> 4 == 4 && len >= 20 && len <= packet.len()).then(|| (len, packet[1]))
 }
 
-/// What the control data of a message says.
+/// The parsed control data of a message.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Told {
-    /// Octets of each aggregated datagram; 0: not aggregated.
+struct ControlData {
+    /// Size in bytes of each aggregated datagram; 0 if not aggregated.
     stride: usize,
     tos: u8,
     overflow: Option<u32>,
 }
 
-impl Told {
-    fn parse(mut control: &[u8]) -> Told {
-        let mut told = Told::default();
+impl ControlData {
+    fn parse(mut control: &[u8]) -> ControlData {
+        let mut control_data = ControlData::default();
         while let Some((level, kind, data)) = next_entry(&mut control) {
             let number = data.first_chunk().map(|octets| i32::from_ne_bytes(*octets));
             match (level, kind, number) {
                 (libc::SOL_UDP, libc::UDP_GRO, Some(stride)) => {
-                    told.stride = usize::try_from(stride).unwrap_or(0)
+                    control_data.stride = usize::try_from(stride).unwrap_or(0)
                 }
                 // One octet for IPv4, an int for IPv6.
-                (libc::IPPROTO_IP, libc::IP_TOS, _) => told.tos = data.first().copied().unwrap_or(0),
-                (libc::IPPROTO_IPV6, libc::IPV6_TCLASS, Some(class)) => told.tos = class as u8,
-                (libc::SOL_SOCKET, libc::SO_RXQ_OVFL, Some(count)) => told.overflow = Some(count as u32),
+                (libc::IPPROTO_IP, libc::IP_TOS, _) => control_data.tos = data.first().copied().unwrap_or(0),
+                (libc::IPPROTO_IPV6, libc::IPV6_TCLASS, Some(class)) => control_data.tos = class as u8,
+                (libc::SOL_SOCKET, libc::SO_RXQ_OVFL, Some(count)) => {
+                    control_data.overflow = Some(count as u32)
+                }
                 _ => {}
             }
         }
-        told
+        control_data
     }
 }
 
-/// Level, type and data of the next entry. Ends at the first that is not whole.
+/// Returns the level, type and data of the next entry, or `None` at the first incomplete entry.
 fn next_entry<'a>(control: &mut &'a [u8]) -> Option<(i32, i32, &'a [u8])> {
     const WORD: usize = size_of::<usize>();
     let whole: &'a [u8] = control;
@@ -191,14 +193,14 @@ mod tests {
         let tos = entry(libc::IPPROTO_IP, libc::IP_TOS, &[0x2e]);
         let class = entry(libc::IPPROTO_IPV6, libc::IPV6_TCLASS, &3i32.to_ne_bytes());
         let lost = entry(libc::SOL_SOCKET, libc::SO_RXQ_OVFL, &7u32.to_ne_bytes());
-        let told = Told { stride: 1_432, tos: 0x2e, overflow: Some(7) };
-        assert_eq!(Told::parse(&[stride.clone(), tos.clone(), lost.clone()].concat()), told);
-        assert_eq!(Told::parse(&[lost, tos, stride].concat()), told);
-        assert_eq!(Told::parse(&class).tos, 3);
-        assert_eq!(Told::parse(&[]), Told::default());
+        let control_data = ControlData { stride: 1_432, tos: 0x2e, overflow: Some(7) };
+        assert_eq!(ControlData::parse(&[stride.clone(), tos.clone(), lost.clone()].concat()), control_data);
+        assert_eq!(ControlData::parse(&[lost, tos, stride].concat()), control_data);
+        assert_eq!(ControlData::parse(&class).tos, 3);
+        assert_eq!(ControlData::parse(&[]), ControlData::default());
     }
 
-    /// Lets the receiver find `len` octets in slot 0, with the given flags, address and control data.
+    /// Simulates receiving `len` bytes in slot 0 with the given flags, source address and control data.
     fn accept(kind: Kind, flags: i32, len: u32, from: Option<&str>, control: &[u8]) -> (RecvBatch, Drops) {
         let (mut receiver, mut batch, mut drops) = (Receiver::new(kind), RecvBatch::new(), Drops::default());
         batch.slot(0)[..20]
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_counted_by_reason() {
+    fn unusable_messages_are_counted_by_reason() {
         let from = Some("192.0.2.1:4500");
         let udp = Kind::Udp;
         let rows = [
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_lost_is_counted_once() {
+    fn kernel_drops_are_counted_once() {
         let lost = entry(libc::SOL_SOCKET, libc::SO_RXQ_OVFL, &7u32.to_ne_bytes());
         let (batch, drops) = accept(Kind::Udp, 0, 100, Some("192.0.2.1:1"), &lost);
         assert_eq!((batch.len(), drops.get(Drop::ReceiveQueue)), (1, 7));
@@ -266,22 +268,22 @@ mod tests {
     }
 
     #[test]
-    fn broken_control_data_says_nothing() {
+    fn malformed_control_data_is_ignored() {
         let good = entry(libc::SOL_UDP, libc::UDP_GRO, &1_432i32.to_ne_bytes());
         for cut in 0..CMSG_HEADER + 4 {
-            assert_eq!(Told::parse(&good[..cut]).stride, 0, "cut to {cut}");
+            assert_eq!(ControlData::parse(&good[..cut]).stride, 0, "cut to {cut}");
         }
         for len in [0, 1, 15, 16, 19, 1_000, usize::MAX] {
             let mut bad = good.clone();
             bad[..8].copy_from_slice(&len.to_ne_bytes());
-            assert_eq!(Told::parse(&bad).stride, 0, "length {len}");
+            assert_eq!(ControlData::parse(&bad).stride, 0, "length {len}");
         }
         let negative = entry(libc::SOL_UDP, libc::UDP_GRO, &(-1i32).to_ne_bytes());
-        assert_eq!(Told::parse(&negative).stride, 0);
+        assert_eq!(ControlData::parse(&negative).stride, 0);
     }
 
     #[test]
-    fn an_ipv4_header_must_be_whole() {
+    fn incomplete_ipv4_header_is_rejected() {
         let packet = |first: u8, len: usize| {
             let mut packet = vec![0; len];
             packet[0] = first;

@@ -1,8 +1,8 @@
-//! sendmmsg from a `SendBatch`: one message for each run with UDP_SEGMENT, else one for each datagram.
+//! sendmmsg from a `SendBatch`: one message per run with UDP_SEGMENT, otherwise one per datagram.
 //!
-//! The kernel refuses UDP_SEGMENT where a datagram does not fit the path (it would have to be fragmented) or where the
-//! egress device cannot do checksums. That is a property of the route and may change: the datagrams of that run are
-//! sent one by one, and the route pauses with segmentation for a while. The socket as a whole never stops using it.
+//! The kernel rejects UDP_SEGMENT if a datagram would need fragmentation or the egress device lacks checksum offload.
+//! Both depend on the route and may change, so the rejected run is sent one datagram at a time and segmentation is
+//! paused for that route only, never for the whole socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,19 +15,19 @@ use crate::io::batch::{Route, Run, SendBatch};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::drops::{Drop, Drops};
 
-/// Messages of one sendmmsg.
+/// Maximum number of messages per sendmmsg call.
 const MESSAGES: usize = 64;
 
-/// How long to wait for room in the send buffer, in milliseconds. Short: the owner's lease was checked before.
+/// Time to wait for send buffer space, in milliseconds. Short, because the owner's lease was checked before the wait.
 const WAIT_MS: libc::c_int = 2;
 
-/// How long a route goes without UDP_SEGMENT after a refusal, in milliseconds.
+/// Time for which a route does not use UDP_SEGMENT after a rejection, in milliseconds.
 const PAUSE_MS: u64 = 10_000;
 
-/// Most routes remembered as refused; the oldest makes room.
+/// Maximum number of paused routes. The oldest is evicted.
 const PAUSES_MAX: usize = 64;
 
-/// Sends in batches.
+/// A batched sender.
 pub(crate) struct Sender {
     arrays: Arrays<MESSAGES>,
     kind: Kind,
@@ -35,7 +35,7 @@ pub(crate) struct Sender {
     pauses: Vec<(SocketAddr, Millis)>,
 }
 
-/// One message: octets of the batch's arena for one route, in datagrams of `stride`.
+/// A range of the batch's arena for one route, in datagrams of `stride` bytes.
 #[derive(Clone, Copy, Debug)]
 struct Message {
     route: Route,
@@ -64,7 +64,7 @@ impl Sender {
         }
     }
 
-    /// Sends and empties the batch; the number of datagrams taken by the kernel.
+    /// Sends and empties the batch. Returns the number of datagrams that the kernel accepted.
     pub fn send(&mut self, fd: BorrowedFd<'_>, batch: &mut SendBatch, drops: &mut Drops) -> usize {
         let mut sent = 0;
         for run in batch.runs() {
@@ -88,7 +88,7 @@ impl Sender {
         if self.queue.len() == MESSAGES { self.flush(fd, arena, drops) } else { 0 }
     }
 
-    /// Sends what is queued. An error concerns the first message not sent; after it the others go on.
+    /// Sends the queued messages. An error applies to the first unsent message; sending continues with the next.
     fn flush(&mut self, fd: BorrowedFd<'_>, arena: &[u8], drops: &mut Drops) -> u64 {
         for at in 0..self.queue.len() {
             self.prepare(at, arena);
@@ -103,7 +103,7 @@ impl Sender {
                 }
                 Err(error) => match error.raw_os_error() {
                     Some(libc::EINTR) => {}
-                    Some(libc::EAGAIN) if wait_for_room(fd) => {}
+                    Some(libc::EAGAIN) if wait_writable(fd) => {}
                     Some(libc::EAGAIN) => {
                         drops.count(Drop::SendQueue, self.queue[at..].iter().map(Message::count).sum());
                         break;
@@ -123,8 +123,8 @@ impl Sender {
         sent
     }
 
-    /// Sends the datagrams of a refused run one by one, and lets its route pause. Uses the message's own entry of the
-    /// arrays, so the others stay prepared.
+    /// Sends the datagrams of a rejected run individually and pauses segmentation for its route. Reuses the message's
+    /// own array entry, so the other messages stay prepared.
     fn send_singly(&mut self, fd: BorrowedFd<'_>, arena: &[u8], at: usize, drops: &mut Drops) -> u64 {
         let whole = self.queue[at];
         self.pause(whole.route.peer);
@@ -137,7 +137,7 @@ impl Sender {
                 match self.call(fd, at, at + 1) {
                     Ok(_) => sent += 1,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock && wait_for_room(fd) => continue,
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock && wait_writable(fd) => continue,
                     Err(error) => drops.count(reason(&error), 1),
                 }
                 break;
@@ -152,15 +152,15 @@ impl Sender {
         let name_len = self.arrays.names[at].write(message.route.peer, port);
         let control_len = write_control(&mut self.arrays.controls[at], &message);
         let memory = &arena[message.start..message.start + message.len];
-        // The kernel only reads what is sent, although the C struct has a pointer to mutable memory.
+        // The kernel only reads this buffer, although the C struct holds a mutable pointer.
         self.arrays.set(at, memory.as_ptr().cast_mut(), memory.len(), name_len, control_len);
     }
 
-    /// One system call for the prepared messages `from..to`; how many it sent, at least one.
+    /// Calls sendmmsg for the prepared messages `from..to` and returns the number sent, at least one.
     fn call(&mut self, fd: BorrowedFd<'_>, from: usize, to: usize) -> io::Result<usize> {
         let messages = &mut self.arrays.messages[from..to];
-        // SAFETY: the messages were prepared with the true lengths of the batch's arena and of our arrays; `flush`
-        // holds both until after the last call, and the kernel writes only to the message headers.
+        // SAFETY: the messages were prepared with correct lengths within the batch's arena and the arrays. `flush`
+        // borrows both until after the last call, and the kernel writes only to the message headers.
         let number = unsafe {
             libc::sendmmsg(
                 fd.as_raw_fd(),
@@ -206,7 +206,7 @@ fn reason(error: &io::Error) -> Drop {
     }
 }
 
-/// Writes the control data of a message; its length. Marks and sizes that are the default need none.
+/// Writes a message's control data and returns its length. TOS 0 and unsegmented messages need no entry.
 fn write_control(control: &mut Control, message: &Message) -> usize {
     let mut len = 0;
     let mut entry = |level: i32, kind: i32, data: &[u8]| {
@@ -230,8 +230,8 @@ fn write_control(control: &mut Control, message: &Message) -> usize {
     len
 }
 
-/// Waits a moment until the socket takes more; whether it does.
-fn wait_for_room(fd: BorrowedFd<'_>) -> bool {
+/// Waits up to `WAIT_MS` and returns true if the socket has become writable.
+fn wait_writable(fd: BorrowedFd<'_>) -> bool {
     let mut wanted = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
     // SAFETY: one pollfd, valid for the call.
     let ready = unsafe { libc::poll(&mut wanted, 1, WAIT_MS) };

@@ -44,8 +44,8 @@ impl Table {
         self.send(vec![self.delete_table()])
     }
 
-    /// The kernel's description of the table, the named chains and all rules, to compare with an earlier one. Fails with
-    /// `NotFound` if the table or a chain is missing.
+    /// Returns the kernel's description of the table, the named chains and all rules, to compare with an earlier one.
+    /// Fails with `NotFound` if the table or a chain is missing.
     pub fn describe(&mut self, chains: &[&str]) -> io::Result<Vec<Vec<u8>>> {
         let table = self.name.clone();
         let mut parts =
@@ -60,7 +60,7 @@ impl Table {
         Ok(parts)
     }
 
-    /// The keys of a set in ascending order. Fails with `NotFound` if the table or the set is missing.
+    /// Returns the keys of a set in ascending order. Fails with `NotFound` if the table or the set is missing.
     pub fn elements(&mut self, set: &str) -> io::Result<Vec<Element>> {
         let replies = self.query(message(libc::NFT_MSG_GETSETELEM, DUMP, |body| {
             body.text(LIST_TABLE, &self.name);
@@ -110,7 +110,7 @@ fn read_element(element: &[u8]) -> Option<Element> {
     Some(Element { key, number: None, is_end })
 }
 
-/// The netlink messages in a datagram, each with a complete header.
+/// Iterates over the netlink messages in a datagram, each with a complete header.
 fn messages(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let len = word(rest, 0)? as usize;
@@ -120,7 +120,7 @@ fn messages(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The values of the attributes of type `wanted`.
+/// Iterates over the values of the attributes of type `wanted`.
 fn attributes(mut rest: &[u8], wanted: u16) -> impl Iterator<Item = &[u8]> {
     let all = std::iter::from_fn(move || {
         let [a, b, c, d] = *rest.first_chunk::<4>()?;

@@ -1,41 +1,41 @@
-//! The Internet checksum (RFC 1071), quick enough for every octet that passes.
+//! The Internet checksum (RFC 1071), fast enough to run over all traffic.
 //!
-//! A sum of 16-bit words with end-around carry does not depend on the byte order it is added in, only on that it is
-//! stored in the same one. So we add words as the machine reads them, four octets at a time into wide lanes that cannot
-//! overflow, and fold at the end.
+//! A sum of 16-bit words with end-around carry is independent of byte order, provided that the result is stored in the
+//! same order. Words are therefore added in native order, four bytes at a time, into wide lanes that cannot overflow,
+//! and folded at the end.
 
-/// Words in native order, not yet folded.
+/// An unfolded sum of words in native byte order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum(u64);
 
 impl Sum {
-    /// Adds octets, as if they followed an even number of others.
+    /// Adds octets that start at an even offset.
     pub fn octets(self, octets: &[u8]) -> Sum {
         self.add(sum(octets))
     }
 
-    /// Adds a number that is 16 bit on the wire.
+    /// Adds a 16-bit field.
     pub fn word(self, word: u16) -> Sum {
         self.add(u64::from(u16::from_ne_bytes(word.to_be_bytes())))
     }
 
-    /// Takes a number away that was added before.
+    /// Subtracts a 16-bit field that was added earlier.
     pub fn without_word(self, word: u16) -> Sum {
         self.word(!word)
     }
 
-    /// The sum, not complemented, as the two octets on the wire.
+    /// Returns the uncomplemented sum in wire order.
     pub fn folded(self) -> [u8; 2] {
         fold(self.0).to_ne_bytes()
     }
 
-    /// The complement of the sum, as the two octets on the wire.
+    /// Returns the complemented sum in wire order.
     pub fn checksum(self) -> [u8; 2] {
         (!fold(self.0)).to_ne_bytes()
     }
 
-    /// Whether octets that include their checksum are right.
-    pub fn is_right(self) -> bool {
+    /// Returns true if the summed data, including its checksum field, is valid.
+    pub fn is_valid(self) -> bool {
         fold(self.0) == 0xffff
     }
 
@@ -70,7 +70,7 @@ fn sum_avx2(octets: &[u8]) -> u64 {
 
 #[inline(always)]
 fn sum_portable(octets: &[u8]) -> u64 {
-    // Eight lanes of 64 bit, each adding 32-bit words: no carry is lost below 2^32 words.
+    // Eight 64-bit lanes, each adding 32-bit words: no carry is lost below 2^32 words.
     let mut lanes = [0u64; 8];
     let (chunks, rest) = octets.as_chunks::<32>();
     for chunk in chunks {
@@ -106,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_rfc_1071() {
+    fn matches_rfc_1071_example() {
         let octets = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
         assert_eq!(Sum::default().octets(&octets).folded(), [0xdd, 0xf2]);
     }
 
     #[test]
-    fn the_longest_packet_of_ones_does_not_overflow() {
+    fn maximum_packet_of_ones_does_not_overflow() {
         assert_eq!(Sum::default().octets(&vec![0xff; 65_536]).checksum(), [0, 0]);
     }
 

@@ -1,14 +1,14 @@
-//! From consecutive packets of a flow to one super-packet (what the kernel calls GRO), without copying a payload.
+//! Merges consecutive packets of a flow into one super-packet (GRO) without copying payloads.
 //!
 //! ```text
 //!   arena:   | IP TCP payload 0 |  ...  | IP TCP payload 1 |  ...  | IP TCP payload 2 |     as they were decrypted
 //!   write:     offload header, IP TCP payload 0, payload 1, payload 2                       pieces of one writev
 //! ```
 //!
-//! The rules are those of `tcp_gro_receive` and of wireguard-go: same addresses, ports, TTL, TOS and TCP options, same
-//! flags, acknowledgement and window, sequence numbers without a gap, all payloads of one size but for a shorter last.
-//! A super-packet gets new checksums, so those of its packets are verified first: a broken packet goes on alone and
-//! broken, for the receiver to see. Packets of one flow keep their order; flows may pass each other.
+//! The rules are those of `tcp_gro_receive` and wireguard-go: same addresses, ports, TTL, TOS, TCP options, flags,
+//! acknowledgement and window; contiguous sequence numbers; equal payload sizes, except for a shorter last one. A
+//! super-packet gets new checksums, so those of its packets are verified first. A corrupt packet is forwarded alone and
+//! unchanged, so that the receiver detects it. Order is preserved within a flow, but not across flows.
 
 use std::ops::Range;
 
@@ -16,16 +16,16 @@ use super::checksum::Sum;
 use super::{Offload, VirtioNetHdr};
 use crate::io::batch::RECV_DATAGRAMS_MAX;
 
-/// Most octets of a super-packet with its headers.
+/// Maximum size in bytes of a super-packet, including headers.
 const SUPER_MAX: usize = 65_535;
 
-/// Most UDP datagrams of a super-packet: the limit of the kernel that splits it again (UDP_MAX_SEGMENTS, once 64).
+/// Maximum number of UDP datagrams per super-packet: the limit of older kernels for splitting (UDP_MAX_SEGMENTS).
 const UDP_PACKETS_MAX: u32 = 64;
 
-/// Most TCP segments of a super-packet: a limit for the pieces of one write.
+/// Maximum number of TCP segments per super-packet. Bounds the number of buffers per write.
 const TCP_PACKETS_MAX: u32 = 512;
 
-/// Flows remembered while a batch is collected, a power of two. Two flows at one place only cost the merging.
+/// Size of the per-batch flow table, a power of two. A collision only prevents merging.
 const FLOWS: usize = 256;
 
 const NONE: u32 = u32::MAX;
@@ -41,7 +41,7 @@ const ECE: u8 = 0x40;
 #[derive(Debug)]
 pub struct Coalescer {
     offload: Offload,
-    /// What will be written, in order.
+    /// Pending writes, in order.
     items: Vec<Item>,
     /// Payloads that follow the first packet of an item.
     tails: Vec<Tail>,
@@ -52,19 +52,19 @@ pub struct Coalescer {
     pieces: Vec<Range<usize>>,
 }
 
-/// One write: a packet, or a super-packet that begins with it.
+/// One write: a packet, or a super-packet that starts with that packet.
 #[derive(Debug)]
 struct Item {
     start: usize,
     len: usize,
     /// Set for the packets that may be merged.
     flow: Option<Flow>,
-    /// Nothing may follow any more.
+    /// True if no more packets may be appended.
     closed: bool,
-    /// The checksum of the first packet is known to be right.
+    /// True if the first packet's checksum has been verified.
     verified: bool,
     count: u32,
-    /// Octets of the super-packet with its headers.
+    /// Size in bytes of the super-packet, including headers.
     total: usize,
     /// FIN and PSH of the last segment.
     last_flags: u8,
@@ -79,24 +79,24 @@ struct Tail {
     next: u32,
 }
 
-/// Where things are in a packet that may be merged.
+/// The layout of a packet that is a candidate for merging.
 #[derive(Clone, Copy, Debug)]
 struct Flow {
     tcp: bool,
-    /// Where the TCP or UDP header begins.
+    /// Offset of the TCP or UDP header.
     transport: usize,
-    /// Where the payload begins.
+    /// Offset of the payload.
     payload: usize,
-    /// The place of the flow in the table.
-    place: usize,
-    /// May start or continue a super-packet; else it only ends that of its flow.
+    /// The flow's index in the table.
+    bucket: usize,
+    /// True if the packet may start or continue a super-packet. Otherwise it only closes its flow's super-packet.
     mergeable: bool,
-    /// Nothing may follow it.
+    /// True if no packet may be appended after this one.
     last: bool,
 }
 
 impl Coalescer {
-    /// Builds no super-packet that the device would not take.
+    /// Creates a coalescer that builds only the kinds of super-packet in `offload`.
     pub fn new(offload: Offload) -> Coalescer {
         Coalescer {
             offload,
@@ -109,8 +109,8 @@ impl Coalescer {
         }
     }
 
-    /// Adds an inner packet: `range` of the arena, from its IP header to its end without ESP padding. The octets must
-    /// stay as they are until the packets are sent.
+    /// Adds the inner packet at `range` of the arena, from its IP header to its end, excluding ESP padding. The bytes
+    /// must not change until the packets are sent.
     pub fn push(&mut self, arena: &[u8], range: Range<usize>) {
         self.packets += 1;
         let packet = &arena[range.clone()];
@@ -120,9 +120,9 @@ impl Coalescer {
         if let Some(flow) = flow {
             match self.append(arena, range.clone(), flow) {
                 Appended::Yes => return,
-                Appended::No { right } => verified = right,
+                Appended::No { checksum_valid } => verified = checksum_valid,
             }
-            self.flows[flow.place] = item;
+            self.flows[flow.bucket] = item;
         }
         self.items.push(Item {
             start: range.start,
@@ -138,7 +138,7 @@ impl Coalescer {
         });
     }
 
-    /// The number of packets pushed since it was last emptied.
+    /// Returns the number of packets pushed since the last `clear`.
     pub fn len(&self) -> usize {
         self.packets
     }
@@ -155,7 +155,7 @@ impl Coalescer {
         self.written = 0;
     }
 
-    /// The next write: its offload header and the pieces of the arena that follow it. Rewrites the headers of a
+    /// Returns the next write: an offload header and the arena ranges that follow it. Rewrites the headers of a
     /// super-packet in the arena.
     pub(crate) fn next_write(&mut self, arena: &mut [u8]) -> Option<Write<'_>> {
         let item = self.items.get(self.written)?;
@@ -176,23 +176,23 @@ impl Coalescer {
         Some(Write { header, pieces: &self.pieces, packets: item.count as usize })
     }
 
-    /// Appends a packet to the latest super-packet of its flow, if it is the next one there.
+    /// Appends a packet to the latest super-packet of its flow, if it is next in sequence.
     fn append(&mut self, arena: &[u8], range: Range<usize>, flow: Flow) -> Appended {
-        const NO: Appended = Appended::No { right: false };
+        const NO: Appended = Appended::No { checksum_valid: false };
         let packet = &arena[range.clone()];
-        let Some(item) = self.items.get_mut(self.flows[flow.place] as usize) else { return NO };
+        let Some(item) = self.items.get_mut(self.flows[flow.bucket] as usize) else { return NO };
         let head = &arena[item.start..item.start + item.len];
         let Some(head_flow) = item.flow else { return NO };
         if item.closed || !flow.mergeable || !is_next(head, head_flow, item, packet, flow) {
             return NO;
         }
-        if !flow.is_right(packet) {
+        if !flow.has_valid_checksums(packet) {
             return NO;
         }
         if !item.verified {
-            item.verified = head_flow.is_right(head);
+            item.verified = head_flow.has_valid_checksums(head);
             if !item.verified {
-                return Appended::No { right: true };
+                return Appended::No { checksum_valid: true };
             }
         }
         let size = item.len - head_flow.payload;
@@ -216,9 +216,9 @@ impl Coalescer {
 
 enum Appended {
     Yes,
-    /// `right`: the checksum of the packet was found right nevertheless.
+    /// `checksum_valid` is true if the packet's checksum was verified nonetheless.
     No {
-        right: bool,
+        checksum_valid: bool,
     },
 }
 
@@ -227,12 +227,12 @@ enum Appended {
 pub(crate) struct Write<'a> {
     pub header: VirtioNetHdr,
     pub pieces: &'a [Range<usize>],
-    /// How many of the packets that were pushed it stands for.
+    /// The number of pushed packets that this write covers.
     pub packets: usize,
 }
 
 impl Flow {
-    /// `None`: not TCP or UDP in a plain IP header, or of a kind that the device does not take as super-packet.
+    /// Returns `None` unless the packet is TCP or UDP behind a plain IP header and the device supports that offload.
     fn of(packet: &[u8], offload: Offload) -> Option<Flow> {
         let (transport, protocol) = match packet.first()? {
             // No IP options, no fragments.
@@ -256,40 +256,41 @@ impl Flow {
                     return None;
                 }
                 let flags = header[13];
-                // CWR, too: it marks the first segment after a reduction, not a whole super-packet.
+                // CWR also prevents merging: it marks the first segment after a window reduction, not a whole
+                // super-packet.
                 let usual = flags & !(FIN | PSH | ECE) == ACK;
                 (transport + header_len, usual && header.len() > header_len, flags & (FIN | PSH) != 0)
             }
             UDP if offload.uso && header.len() >= 8 => {
                 let whole = usize::from(u16::from_be_bytes([header[4], header[5]])) == header.len();
-                // Without a checksum it must stay without one.
+                // A datagram without a checksum must not gain one.
                 let summed = header[6..8] != [0; 2];
                 (transport + 8, whole && summed && header.len() > 8, false)
             }
             _ => return None,
         };
-        let place = place(addresses, &header[..4], protocol);
-        Some(Flow { tcp: protocol == TCP, transport, payload, place, mergeable, last })
+        let bucket = flow_bucket(addresses, &header[..4], protocol);
+        Some(Flow { tcp: protocol == TCP, transport, payload, bucket, mergeable, last })
     }
 
-    /// The sum of the pseudo-header of a packet whose transport part has `len` octets (RFC 9293, 3.1; RFC 8200, 8.1).
+    /// Returns the pseudo-header sum for a transport length of `len` octets (RFC 9293, 3.1; RFC 8200, 8.1).
     fn pseudo(&self, packet: &[u8], len: usize) -> Sum {
         let addresses = if self.transport == 20 { &packet[12..20] } else { &packet[8..40] };
         let protocol = if self.tcp { TCP } else { UDP };
         Sum::default().octets(addresses).word(u16::from(protocol)).word(len as u16)
     }
 
-    /// Whether the checksums of IP, TCP and UDP are right.
-    fn is_right(&self, packet: &[u8]) -> bool {
+    /// Returns true if the IP and TCP or UDP checksums are valid.
+    fn has_valid_checksums(&self, packet: &[u8]) -> bool {
         let transport = &packet[self.transport..];
-        let ip_right = self.transport == 40 || Sum::default().octets(&packet[..20]).is_right();
-        ip_right && self.pseudo(packet, transport.len()).octets(transport).is_right()
+        let ip_valid = self.transport == 40 || Sum::default().octets(&packet[..20]).is_valid();
+        ip_valid && self.pseudo(packet, transport.len()).octets(transport).is_valid()
     }
 }
 
-/// A place in the table for a flow. Not secret: who makes places collide only loses the merging of his own flows and
-/// slows those that share the place.
-fn place(addresses: &[u8], ports: &[u8], protocol: u8) -> usize {
+/// Returns a flow's table index. The hash is not keyed: forced collisions only prevent merging of the attacker's own
+/// flows and slow down those that share the bucket.
+fn flow_bucket(addresses: &[u8], ports: &[u8], protocol: u8) -> usize {
     let mut hash = u32::from(protocol);
     for word in addresses.as_chunks::<4>().0.iter().chain(ports.as_chunks::<4>().0) {
         hash = (hash ^ u32::from_ne_bytes(*word)).wrapping_mul(0x9e37_79b1).rotate_left(13);
@@ -298,7 +299,7 @@ fn place(addresses: &[u8], ports: &[u8], protocol: u8) -> usize {
     (hash >> (u32::BITS - FLOWS.ilog2())) as usize
 }
 
-/// Whether `packet` continues the super-packet that begins with `head`.
+/// Returns true if `packet` continues the super-packet that starts with `head`.
 fn is_next(head: &[u8], head_flow: Flow, item: &Item, packet: &[u8], flow: Flow) -> bool {
     let size = head.len() - head_flow.payload;
     let len = packet.len() - flow.payload;
@@ -318,8 +319,8 @@ fn is_next(head: &[u8], head_flow: Flow, item: &Item, packet: &[u8], flow: Flow)
         }
 }
 
-/// Same addresses and the same treatment on the way. The identification must go up by one, as it will when the
-/// super-packet is split again; where fragmentation is forbidden it means nothing (RFC 6864, 4.1).
+/// Returns true if addresses and forwarding fields match. The IPv4 identification must increase by one, as it will when
+/// the super-packet is split again, unless DF makes it meaningless (RFC 6864, 4.1).
 fn same_ip(head: &[u8], packet: &[u8], count: u32) -> bool {
     if head[0] != packet[0] {
         return false;
@@ -335,7 +336,7 @@ fn same_ip(head: &[u8], packet: &[u8], count: u32) -> bool {
         && (head[6] & DF != 0 || id(packet) == id(head).wrapping_add(count as u16))
 }
 
-/// Same ports, acknowledgement, flags, window and options, and the sequence number after `payload` octets.
+/// Returns true if ports, acknowledgement, flags, window and options match and the sequence number is `payload` higher.
 fn next_segment(head: &[u8], segment: &[u8], payload: usize) -> bool {
     let seq = |header: &[u8]| u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
     head[..4] == segment[..4]
@@ -346,7 +347,7 @@ fn next_segment(head: &[u8], segment: &[u8], payload: usize) -> bool {
         && seq(segment) == seq(head).wrapping_add(payload as u32)
 }
 
-/// Makes the first packet's headers those of the super-packet; what the device is told about it.
+/// Rewrites the first packet's headers for the super-packet and returns the offload header.
 fn write_super_headers(packet: &mut [u8], item: &Item, flow: Flow) -> VirtioNetHdr {
     let size = packet.len() - flow.payload;
     let transport_len = item.total - flow.transport;
@@ -368,7 +369,7 @@ fn write_super_headers(packet: &mut [u8], item: &Item, flow: Flow) -> VirtioNetH
     } else {
         packet[flow.transport + 4..][..2].copy_from_slice(&(transport_len as u16).to_be_bytes());
     }
-    // The device completes it: the field has the pseudo-header's sum, not complemented.
+    // The device completes the checksum, so the field holds the uncomplemented pseudo-header sum.
     let pseudo = flow.pseudo(packet, transport_len).folded();
     packet[flow.transport + csum_offset..][..2].copy_from_slice(&pseudo);
     VirtioNetHdr {

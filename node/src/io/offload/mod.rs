@@ -1,14 +1,14 @@
-//! Segmentation offload of the TUN device, in safe code: super-packets in, super-packets out.
+//! Segmentation offload for the TUN device: splits super-packets on read and builds them on write.
 //!
 //! ```text
 //!   read:   virtio_net_hdr | IP | TCP | 64 KiB of payload      -> Segments: one inner packet after the other
 //!   write:  IP|TCP|payload, IP|TCP|payload, ...                -> Coalescer: one super-packet per flow
 //! ```
 //!
-//! ESP must see single packets, since each has its own sequence number, IV and ICV; the device and the stack behind it
-//! want few large ones, since every packet costs a walk through the kernel. So we do here what a network card does
-//! (TSO, USO) and what the kernel does on receive (GRO). The header is `struct virtio_net_hdr` (VIRTIO 1.2, 5.1.6), in
-//! the byte order of the machine.
+//! ESP needs individual packets, since each has its own sequence number, IV and ICV. The device and the network stack
+//! are faster with few large packets, since each packet costs a traversal of the kernel. This module therefore
+//! implements segmentation as a NIC does (TSO, USO) and coalescing as the kernel does (GRO). The header is `struct
+//! virtio_net_hdr` (VIRTIO 1.2, 5.1.6), in host byte order.
 
 pub(super) mod checksum;
 mod coalesce;
@@ -20,7 +20,7 @@ pub use checksum::Sum;
 pub use coalesce::Coalescer;
 pub use split::Segments;
 
-/// What the device takes and gives in one piece.
+/// The kinds of super-packet that the device supports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Offload {
     /// TCP super-packets (TSO), IPv4 and IPv6.
@@ -38,9 +38,9 @@ pub struct VirtioNetHdr {
     pub hdr_len: u16,
     /// Payload octets of each segment.
     pub gso_size: u16,
-    /// Where the checksum begins: at the TCP or UDP header.
+    /// Offset at which checksumming starts: the TCP or UDP header.
     pub csum_start: u16,
-    /// Where it goes, counted from `csum_start`.
+    /// Offset of the checksum field from `csum_start`.
     pub csum_offset: u16,
 }
 
@@ -54,10 +54,10 @@ impl VirtioNetHdr {
     pub const GSO_TCPV4: u8 = 1;
     pub const GSO_TCPV6: u8 = 4;
     pub const GSO_UDP_L4: u8 = 5;
-    /// A bit beside the type: the flow uses ECN.
+    /// Flag within `gso_type`: the flow uses ECN.
     pub const GSO_ECN: u8 = 0x80;
 
-    /// The header and what follows it; `None` if there are too few octets.
+    /// Returns the header and the remaining bytes, or `None` if the input is too short.
     pub fn parse(octets: &[u8]) -> Option<(VirtioNetHdr, &[u8])> {
         let (header, rest) = octets.split_first_chunk::<{ Self::LEN }>()?;
         let word = |at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
@@ -85,16 +85,16 @@ impl VirtioNetHdr {
     }
 }
 
-/// Why a (super-)packet cannot be split.
+/// The reason that a (super-)packet cannot be split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Malformed {
-    /// Shorter than its own headers, or than where its checksum should go.
+    /// Shorter than its headers or its checksum offset.
     Truncated,
     /// Neither IPv4 nor IPv6, or an IP header whose lengths contradict each other or the packet.
     IpHeader,
-    /// A kind of segmentation that was not asked for, or that does not fit the IP version or the protocol.
+    /// A GSO type that was not negotiated, or that does not match the IP version or protocol.
     GsoType,
-    /// A super-packet without a segment size or without the request to complete its checksum.
+    /// A super-packet without a segment size or without `NEEDS_CSUM`.
     GsoHeader,
 }
 
@@ -102,9 +102,9 @@ impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Malformed::Truncated => "the packet is shorter than its headers",
-            Malformed::IpHeader => "no consistent IPv4 or IPv6 header",
-            Malformed::GsoType => "a kind of segmentation that does not fit the packet",
-            Malformed::GsoHeader => "an incomplete segmentation header",
+            Malformed::IpHeader => "invalid IPv4 or IPv6 header",
+            Malformed::GsoType => "the GSO type does not match the packet",
+            Malformed::GsoHeader => "incomplete GSO header",
         })
     }
 }

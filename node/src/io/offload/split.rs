@@ -1,4 +1,4 @@
-//! From one super-packet to the packets that it stands for (what a network card does for TSO and USO).
+//! Splits a super-packet into its packets, as a NIC does for TSO and USO.
 //!
 //! ```text
 //!   | header | payload 0 | payload 1 | payload 2 |       the super-packet
@@ -7,13 +7,13 @@
 //!                     | header"| payload 2 |             which the caller is done with
 //! ```
 //!
-//! So each segment is one slice, whole and in order, without a copy of its payload: seal it out of place, straight into
-//! its ESP slot, before asking for the next one.
+//! Each segment is thus one contiguous slice, and no payload is copied. Seal it out of place, directly into its ESP
+//! slot, before requesting the next one.
 
 use super::checksum::Sum;
 use super::{Malformed, VirtioNetHdr};
 
-/// Longest chain of headers that we split behind: IPv4 and TCP need 120 at most, IPv6 extension headers may add.
+/// Maximum total header length. IPv4 and TCP need at most 120 bytes; IPv6 extension headers may add more.
 const HEADERS_MAX: usize = 256;
 
 const TCP: u8 = 6;
@@ -23,11 +23,11 @@ const FIN: u8 = 0x01;
 const PSH: u8 = 0x08;
 const CWR: u8 = 0x80;
 
-/// Gives the segments of one (super-)packet, one after the other.
+/// A lending iterator over the segments of one (super-)packet.
 #[derive(Debug)]
 pub struct Segments<'a> {
     packet: &'a mut [u8],
-    /// `None`: the packet stands for itself.
+    /// `None` if this is not a super-packet.
     gso: Option<Gso>,
     next: usize,
     count: usize,
@@ -35,10 +35,10 @@ pub struct Segments<'a> {
 
 #[derive(Debug)]
 struct Gso {
-    /// The headers as they were read, of which each segment gets a changed copy.
+    /// The original headers. Each segment gets an adjusted copy.
     headers: [u8; HEADERS_MAX],
     headers_len: usize,
-    /// Where the TCP or UDP header begins.
+    /// Offset of the TCP or UDP header.
     transport: usize,
     tcp: bool,
     /// Payload octets of each segment but the last.
@@ -48,7 +48,7 @@ struct Gso {
 }
 
 impl<'a> Segments<'a> {
-    /// `packet` begins with the IP header and ends where it ends.
+    /// Prepares to split `packet`, which must be exactly one IP packet.
     pub fn new(header: VirtioNetHdr, packet: &'a mut [u8]) -> Result<Segments<'a>, Malformed> {
         let version = check_ip(packet)?;
         match header.gso_type & !VirtioNetHdr::GSO_ECN {
@@ -69,7 +69,7 @@ impl<'a> Segments<'a> {
         Ok(Segments { packet, gso: Some(gso), next: 0, count })
     }
 
-    /// How many segments are still to come.
+    /// Returns the number of remaining segments.
     pub fn len(&self) -> usize {
         self.count - self.next
     }
@@ -78,7 +78,7 @@ impl<'a> Segments<'a> {
         self.len() == 0
     }
 
-    /// The length of the longest segment: that of all but the last.
+    /// Returns the length of the longest segment. Only the last one can be shorter.
     pub fn longest(&self) -> usize {
         match &self.gso {
             None => self.packet.len(),
@@ -86,7 +86,7 @@ impl<'a> Segments<'a> {
         }
     }
 
-    /// The next segment, an IP packet with right lengths and checksums. It is overwritten by the one after it.
+    /// Returns the next segment, an IP packet with valid lengths and checksums. The following call overwrites it.
     #[expect(clippy::should_implement_trait, reason = "an iterator cannot lend its own memory")]
     pub fn next(&mut self) -> Option<&mut [u8]> {
         if self.next == self.count {
@@ -131,8 +131,8 @@ impl Gso {
         }
         let mut headers = [0; HEADERS_MAX];
         headers[..headers_len].copy_from_slice(&packet[..headers_len]);
-        // The field holds the sum of the pseudo-header of the whole; it is right also behind a routing header, where
-        // the destination is not the one in the IP header.
+        // The field holds the super-packet's pseudo-header sum. It is correct even with a routing header, where the
+        // final destination differs from the one in the IP header.
         let partial = &packet[transport + checksum_at..][..2];
         let pseudo = Sum::default().octets(partial).without_word((packet.len() - transport) as u16);
         headers[transport + checksum_at..][..2].fill(0);
@@ -177,7 +177,7 @@ impl Gso {
     }
 }
 
-/// The version, if the IP header is whole and its length is that of the packet.
+/// Returns the IP version if the header is complete and its length field matches the packet.
 fn check_ip(packet: &[u8]) -> Result<u8, Malformed> {
     let word = |at: usize| usize::from(u16::from_be_bytes([packet[at], packet[at + 1]]));
     match packet.first().map(|first| first >> 4) {
@@ -200,7 +200,7 @@ fn check_ip(packet: &[u8]) -> Result<u8, Malformed> {
     }
 }
 
-/// A super-packet is no fragment, and its transport header is what the kind of segmentation says.
+/// Checks that a super-packet is not a fragment and that its transport header matches the GSO type.
 fn check_transport(packet: &[u8], transport: usize, protocol: u8) -> Result<(), Malformed> {
     if packet[0] >> 4 == 4 {
         let fragment = u16::from_be_bytes([packet[6], packet[7]]) & 0x3fff;

@@ -6,7 +6,7 @@ use super::*;
 
 const ALL: Offload = Offload { tso: true, uso: true };
 
-/// A packet built field by field; the reference for what is right.
+/// A packet built field by field, used as the reference.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub v6: bool,
@@ -55,7 +55,7 @@ impl Packet {
         self.ip_len() + if self.tcp { 20 + self.options } else { 8 }
     }
 
-    /// The packet on the wire, with all checksums.
+    /// Returns the wire format, with all checksums.
     pub fn emit(&self) -> Vec<u8> {
         let mut transport = Vec::new();
         transport.extend(self.ports.0.to_be_bytes());
@@ -101,7 +101,7 @@ impl Packet {
         packet
     }
 
-    /// The packets that a network card would make of it: RFC 9293 and the rules for FIN, PSH and CWR.
+    /// Splits the packet as a NIC would: RFC 9293 and the rules for FIN, PSH and CWR.
     fn split(&self, size: usize) -> Vec<Vec<u8>> {
         let parts: Vec<_> = self.payload.chunks(size).collect();
         let last = parts.len() - 1;
@@ -120,7 +120,7 @@ impl Packet {
         parts.iter().enumerate().map(segment).collect()
     }
 
-    /// The super-packet as the kernel hands it over: the checksum has the pseudo-header only.
+    /// Returns the super-packet as the kernel delivers it: the checksum covers only the pseudo-header.
     pub fn emit_super(&self, size: usize) -> (VirtioNetHdr, Vec<u8>) {
         let mut packet = self.emit();
         let (protocol, csum_offset) = if self.tcp { (6, 16) } else { (17, 6) };
@@ -172,7 +172,7 @@ fn split(header: VirtioNetHdr, packet: &mut [u8]) -> Vec<Vec<u8>> {
     out
 }
 
-/// What a coalescer makes of packets that lie side by side with gaps between them.
+/// Coalesces packets that are laid out in one arena with gaps between them.
 fn coalesce(offload: Offload, packets: &[Vec<u8>]) -> Vec<(VirtioNetHdr, Vec<u8>)> {
     let mut arena = Vec::new();
     let mut coalescer = Coalescer::new(offload);
@@ -230,7 +230,7 @@ proptest! {
         }
     }
 
-    /// Any mixture of flows, with losses: what comes out after splitting is what went in, flow by flow, in order.
+    /// For any mix of flows with losses, coalescing and then splitting restores each flow's packets in order.
     #[test]
     fn nothing_is_lost_or_reordered_within_a_flow(
         flows in prop::collection::vec((packet(), 100usize..1_500), 1..6),
@@ -260,7 +260,7 @@ proptest! {
         let port = |packet: &Vec<u8>| packet[if packet[0] >> 4 == 4 { 21 } else { 41 }];
         packets.sort_by_key(port);
         back.sort_by_key(port);
-        // Identifications may change where fragmentation is forbidden; here they go up by one, unless one was lost.
+        // With DF set, identifications may change: they increase by one unless a packet was lost.
         for packet in packets.iter_mut().chain(&mut back) {
             if packet[0] == 0x45 && packet[6] & 0x40 != 0 {
                 packet[4..6].fill(0);
@@ -298,9 +298,9 @@ proptest! {
     }
 }
 
-/// Each row: a change to the second of three packets of a flow, and how many writes there are then, IPv4 and IPv6.
+/// Each row changes the second of three packets of a flow and gives the resulting number of writes for IPv4 and IPv6.
 #[test]
-fn what_may_be_merged() {
+fn only_matching_packets_are_merged() {
     type Change = fn(&mut Packet);
     let rows: &[(&str, Change, [usize; 2])] = &[
         ("nothing", |_| (), [1, 1]),
@@ -312,7 +312,7 @@ fn what_may_be_merged() {
         ("DF", |p| p.df = true, [3, 1]),
         ("a jump of the identification", |p| p.id = p.id.wrapping_add(9), [3, 1]),
         ("a gap", |p| p.seq = p.seq.wrapping_add(1), [3, 3]),
-        ("the same octets again", |p| p.seq = p.seq.wrapping_sub(100), [3, 3]),
+        ("a retransmission", |p| p.seq = p.seq.wrapping_sub(100), [3, 3]),
         ("longer options", |p| p.options = 16, [3, 3]),
         ("SYN", |p| p.flags |= 0x02, [3, 3]),
         ("RST", |p| p.flags |= 0x04, [3, 3]),
@@ -342,7 +342,7 @@ fn what_may_be_merged() {
 }
 
 #[test]
-fn a_wrong_checksum_is_neither_repaired_nor_merged() {
+fn bad_checksum_is_neither_repaired_nor_merged() {
     for v6 in [false, true] {
         for tcp in [false, true] {
             for broken in 0..3 {
@@ -366,7 +366,7 @@ fn a_wrong_checksum_is_neither_repaired_nor_merged() {
 }
 
 #[test]
-fn a_broken_ip_checksum_is_not_repaired() {
+fn bad_ip_checksum_is_not_repaired() {
     let mut packets = Packet::tcp(&[5; 300]).split(100);
     packets[1][10] ^= 1;
     let back: Vec<_> = coalesce(ALL, &packets).into_iter().map(|(_, octets)| octets).collect();
@@ -374,7 +374,7 @@ fn a_broken_ip_checksum_is_not_repaired() {
 }
 
 #[test]
-fn a_super_packet_stays_below_64_kib_and_udp_below_65_datagrams() {
+fn super_packet_is_limited_to_64_kib_and_64_udp_datagrams() {
     let tcp = Packet { df: true, ..Packet::tcp(&[]) };
     let segments: Vec<_> = (0..100)
         .map(|at| {
@@ -391,7 +391,7 @@ fn a_super_packet_stays_below_64_kib_and_udp_below_65_datagrams() {
 }
 
 #[test]
-fn nothing_follows_a_shorter_one_in_a_super_packet() {
+fn short_segment_closes_super_packet() {
     let short = Packet { df: true, ..Packet::tcp(&[1; 90]) };
     let mut packets =
         Packet { df: true, seq: short.seq.wrapping_sub(200), ..Packet::tcp(&[1; 200]) }.split(100);
@@ -402,7 +402,7 @@ fn nothing_follows_a_shorter_one_in_a_super_packet() {
 }
 
 #[test]
-fn a_pure_acknowledgement_keeps_its_place() {
+fn pure_ack_is_not_reordered() {
     let data = Packet::tcp(&[1; 300]).split(100);
     let ack = Packet { seq: 0xffff_ff00 + 200, ..Packet::tcp(&[]) }.emit();
     let order = [data[0].clone(), data[1].clone(), ack.clone(), data[2].clone()];
@@ -413,7 +413,7 @@ fn a_pure_acknowledgement_keeps_its_place() {
 }
 
 #[test]
-fn a_datagram_without_a_checksum_stays_without() {
+fn udp_datagram_without_checksum_is_unchanged() {
     let mut packets = Packet { df: true, ..Packet::udp(&[1; 300]) }.split(100);
     for packet in &mut packets {
         packet[26..28].fill(0);
@@ -423,7 +423,7 @@ fn a_datagram_without_a_checksum_stays_without() {
 }
 
 #[test]
-fn a_single_packet_gets_its_checksum() {
+fn single_packet_checksum_is_completed() {
     for v6 in [false, true] {
         for tcp in [false, true] {
             let packet = Packet { v6, tcp, ..Packet::tcp(b"an odd number") };
@@ -434,9 +434,9 @@ fn a_single_packet_gets_its_checksum() {
     }
 }
 
-/// A payload for which the sum over everything is 0xffff, so that the checksum comes out as zero.
+/// The payload is chosen so that the total sum is 0xffff and the checksum is zero.
 #[test]
-fn a_udp_checksum_of_zero_is_sent_as_ones() {
+fn zero_udp_checksum_is_sent_as_ones() {
     let mut packet = Packet::udp(&[0, 0, 1, 2]);
     let octets = packet.emit();
     packet.payload[..2].copy_from_slice(&octets[26..28]);
@@ -448,7 +448,7 @@ fn a_udp_checksum_of_zero_is_sent_as_ones() {
 }
 
 #[test]
-fn what_cannot_be_split_says_why() {
+fn malformed_super_packet_reports_reason() {
     let (header, octets) = Packet::tcp(&[1; 500]).emit_super(100);
     type Change = fn(&mut VirtioNetHdr, &mut Vec<u8>);
     let rows: &[(Change, Malformed)] = &[
@@ -476,7 +476,7 @@ fn what_cannot_be_split_says_why() {
 }
 
 #[test]
-fn the_ecn_bit_beside_the_type_is_no_type() {
+fn ecn_bit_does_not_affect_gso_type() {
     let packet = Packet { flags: 0x90, ..Packet::tcp(&[1; 500]) };
     let (mut header, mut octets) = packet.emit_super(100);
     header.gso_type |= VirtioNetHdr::GSO_ECN;
@@ -484,7 +484,7 @@ fn the_ecn_bit_beside_the_type_is_no_type() {
 }
 
 #[test]
-fn the_offload_header_survives() {
+fn offload_header_round_trips() {
     let header =
         VirtioNetHdr { flags: 1, gso_type: 4, hdr_len: 72, gso_size: 1_428, csum_start: 40, csum_offset: 16 };
     let octets = [&header.emit()[..], b"rest"].concat();

@@ -1,4 +1,4 @@
-//! What a server hears of a session whose segment is taken up again, whose IKE SA is rekeyed, and which ends.
+//! Tests the accounting of a session across a change of owner, a rekey and its end.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -16,19 +16,20 @@ use crate::test_support::{end, member, until};
 
 const SECRET: &str = "between us and nobody else";
 
-/// A socket behind a port that is free too, as servers have theirs.
+/// Binds an accounting socket. Also returns the matching authentication address, one port lower.
 async fn server() -> (UdpSocket, SocketAddr) {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     (socket, SocketAddr::new(address.ip(), address.port() - 1))
 }
 
-/// What the server is told next, as attributes; it confirms that. On a busy machine it hears the `last` thing again.
-async fn hear(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8, Vec<u8>> {
+/// Receives and confirms the next request, and returns its attributes. Skips retransmissions of `last`, which occur on
+/// a busy machine.
+async fn receive_request(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8, Vec<u8>> {
     let mut buffer = [0; 4_096];
     let (length, from) = loop {
-        let heard = tokio::time::timeout(Duration::from_secs(20), server.recv_from(&mut buffer)).await;
-        let (length, from) = heard.expect("nothing is told").unwrap();
+        let received = tokio::time::timeout(Duration::from_secs(20), server.recv_from(&mut buffer)).await;
+        let (length, from) = received.expect("no accounting request received").unwrap();
         if buffer[..length] != **last {
             break (length, from);
         }
@@ -40,8 +41,8 @@ async fn hear(server: &UdpSocket, last: &mut Vec<u8>) -> BTreeMap<u8, Vec<u8>> {
         attributes.insert(request[at], request[at + 2..end].to_vec());
         at = end;
     }
-    let proof = md5(&[&[5, request[1], 0, 20], &request[4..20], SECRET.as_bytes()]);
-    server.send_to(&[&[5, request[1], 0, 20][..], &proof].concat(), from).await.unwrap();
+    let authenticator = md5(&[&[5, request[1], 0, 20], &request[4..20], SECRET.as_bytes()]);
+    server.send_to(&[&[5, request[1], 0, 20][..], &authenticator].concat(), from).await.unwrap();
     attributes
 }
 
@@ -68,7 +69,7 @@ psk = "a pre-shared key of some length"
 //= test RA-7
 //= test RA-11
 #[tokio::test(flavor = "multi_thread")]
-async fn one_session_from_the_first_ike_sa_to_the_last() {
+async fn session_keeps_its_id_across_move_and_rekey() {
     let dir = tempfile::tempdir().unwrap();
     let (shared, routes, stop) = member(dir.path()).await;
     until(|| routes.served() == Segment::COUNT).await;
@@ -95,13 +96,13 @@ async fn one_session_from_the_first_ike_sa_to_the_last() {
         until: None,
         interim_ms: None,
     };
-    // Else they are at their end, and closed.
+    // Otherwise the SAs would have expired and be closed.
     let now = SystemClock.utc();
     let mut first = IkeRecord { session: Some(session), established_at: now, ..established() };
     first.children[0].established_at = now;
     change(first.spi, vec![Step::Establish(Box::new(first.clone()))]).await;
-    let start = hear(&server, &mut last).await;
-    let status = |told: &BTreeMap<u8, Vec<u8>>| told[&40][3];
+    let start = receive_request(&server, &mut last).await;
+    let status = |attributes: &BTreeMap<u8, Vec<u8>>| attributes[&40][3];
     assert_eq!(status(&start), 1);
     assert_eq!((&start[&1][..], &start[&25][..]), (&b"Alice"[..], &b"abc"[..]));
 
@@ -115,25 +116,29 @@ async fn one_session_from_the_first_ike_sa_to_the_last() {
         takeover: None,
     });
     cluster.propose(assign).await.unwrap();
-    let goes_on = hear(&server, &mut last).await;
-    assert_eq!(status(&goes_on), 3, "the next owner begins no other one");
+    let interim = receive_request(&server, &mut last).await;
+    assert_eq!(status(&interim), 3, "the next owner sends Interim-Update, not Start");
 
-    let heir = Spi(first.spi.0 + 1);
-    let successor = IkeRecord { spi: heir, children: vec![], session: None, ..first.clone() };
-    change(first.spi, vec![Step::AddIke(Box::new(successor)), Step::Inherit { by: heir }]).await;
-    change(first.spi, vec![Step::Remove { why: Why::Rekeyed }]).await;
-    change(heir, vec![Step::Remove { why: Why::PeerSilent }]).await;
-    let stop_of_it = hear(&server, &mut last).await;
-    assert_eq!((status(&stop_of_it), stop_of_it[&49][3]), (2, 2), "a lost carrier, and nothing in between");
-    for told in [&goes_on, &stop_of_it] {
-        assert_eq!(told[&44], start[&44], "one id");
-        assert_eq!((&told[&25], &told[&32]), (&start[&25], &start[&32]));
+    let new_spi = Spi(first.spi.0 + 1);
+    let successor = IkeRecord { spi: new_spi, children: vec![], session: None, ..first.clone() };
+    change(first.spi, vec![Step::AddIke(Box::new(successor)), Step::Inherit { by: new_spi }]).await;
+    change(first.spi, vec![Step::Remove { why: CloseReason::Rekeyed }]).await;
+    change(new_spi, vec![Step::Remove { why: CloseReason::PeerSilent }]).await;
+    let stop_request = receive_request(&server, &mut last).await;
+    assert_eq!(
+        (status(&stop_request), stop_request[&49][3]),
+        (2, 2),
+        "the next request is a Stop with cause Lost-Carrier"
+    );
+    for attributes in [&interim, &stop_request] {
+        assert_eq!(attributes[&44], start[&44], "same Acct-Session-Id");
+        assert_eq!((&attributes[&25], &attributes[&32]), (&start[&25], &start[&32]));
     }
     end(&shared, &stop).await;
 }
 
 #[test]
-fn golden_book() {
+fn golden_accounts_update() {
     let account = Account {
         id: 0x0700_0000_1234_5678,
         radius: "corp".into(),
@@ -149,11 +154,14 @@ fn golden_book() {
         packets_out: 3,
         octets_out: 4,
     };
-    let told = account.tell(Moment::Interim, None, Millis(1_700_000_060_999)).unwrap();
-    assert_eq!((told.lasted_s, told.usage, told.addresses.len()), (60, account.usage(), 2));
+    let attributes = account.to_accounting(StatusType::Interim, None, Millis(1_700_000_060_999)).unwrap();
+    assert_eq!(
+        (attributes.session_time_s, attributes.usage, attributes.addresses.len()),
+        (60, account.usage(), 2)
+    );
     assert!(
         Account { calling: "nobody".into(), ..account.clone() }
-            .tell(Moment::Start, None, Millis(0))
+            .to_accounting(StatusType::Start, None, Millis(0))
             .is_none()
     );
     let book = Book { segment: 7, whole: true, accounts: vec![account], over: vec![9] };

@@ -1,33 +1,33 @@
-//! Planned moves: segments go from a living owner to another node, and no packet is lost or comes twice (CL-13).
+//! Planned moves: migrates segments from a live owner to another node without losing or duplicating packets (CL-13).
 //!
 //! ```text
-//!   leader, or who was asked        owner (give)                      next owner (take)
-//!      Give ────────────────────────> Open ───────────────────────────> holds what arrives for them
-//!                                     closes: sends and receives no more;
-//!                                       what still comes is passed on ~~> held
-//!                                     Take: windows, counters, IKE ────> keeps it for the next epoch
-//!                                     Assign ──> the log ──────────────> starts from records and luggage,
-//!      done <───────────────────────  applied                            then lets go of what it held
+//!   leader or admin command         owner (source)                    next owner (target)
+//!      Give ────────────────────────> Open ───────────────────────────> holds the segments' packets
+//!                                     closes: stops sending and receiving;
+//!                                       forwards late packets ~~~~~~~~~> held
+//!                                     Take: windows, counters, IKE ────> stores them for the next epoch
+//!                                     Assign ──> the log ──────────────> starts from records and migrated state,
+//!      done <───────────────────────  applied                            then releases the held packets
 //! ```
 //!
-//! **An owner that has told what comes along never serves that epoch again**: the Assign may be committed late, by
-//! whichever leader. Where it does not know, or knows that nothing came of it, it assigns the segment to itself, one
-//! epoch later, which refuses the late one. So luggage is exact for the epoch that follows, whoever brought that about:
-//! also when the owner dies in the middle and the next owner takes over as the standby it is.
+//! **An owner that has sent its state never serves that epoch again**, because any leader may commit the Assign late.
+//! If the outcome is unknown or the move failed, the owner assigns the segment to itself in the next epoch, so that a
+//! late Assign is rejected. Migrated state is therefore exact for the following epoch, however that epoch starts. This
+//! includes the case where the owner crashes during the move and the target takes over as its standby.
 //!
-//! | what fails | then |
+//! | failure | result |
 //! |---|---|
-//! | the next owner does not open, or not in time | nothing has happened: the owner goes on in its epoch |
-//! | it dies later, or the Assign is refused | the owner assigns to itself, and goes on in the next epoch |
-//! | the owner dies | takeover, as ever; with the luggage if it had left |
-//! | the leader changes | the owner, not the leader, carries the move; its Assign goes to the new leader |
+//! | the target rejects Open or times out | no change: the owner continues in its epoch |
+//! | the target crashes later, or the Assign is rejected | the owner assigns to itself and continues in the next epoch |
+//! | the owner crashes | normal takeover, with the migrated state if it was sent |
+//! | the leader changes | the owner drives the move, and sends its Assign to the new leader |
 //!
-//! | file | its one idea |
+//! | file | purpose |
 //! |---|---|
-//! | `give`, `take` | the two sides |
-//! | `shifts` | the leader, who has it done |
-//! | `luggage` | what came along |
-//! | `wire` | what they say |
+//! | `source`, `target` | the two sides of a move |
+//! | `scheduler` | starts moves on the leader |
+//! | `state` | stores migrated state |
+//! | `wire` | RPC messages |
 
 mod scheduler;
 mod source;
@@ -35,8 +35,8 @@ mod state;
 mod target;
 pub mod wire;
 
-pub use scheduler::Shifts;
-pub use state::{Bag, Luggage};
+pub use scheduler::MoveScheduler;
+pub use state::{MigratedSegment, MigrationStore};
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,116 +46,125 @@ use raft::Cluster;
 use raft::state::{Cause, NodeId};
 use tokio::sync::Mutex;
 
-use crate::cluster::rpc::{Asks, Topic};
-use crate::cluster::time::Calendar;
-use crate::datapath::Handle;
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::time::ClusterClock;
+use crate::datapath::DatapathHandle;
 use crate::runtime::actor::Mailbox;
-use crate::segment::supervisor::Wish;
-use crate::steering::filter_handle::Opener;
+use crate::segment::supervisor::SupervisorRequest;
+use crate::steering::filter_handle::FilterHandle;
 use wire::{Answer, Question};
 
-/// Segments that move together, where there is no hurry: few enough that none stands still for long, many enough to share a
-/// commit.
-pub const BATCH: usize = 16;
+/// Segments per non-urgent move: few enough to keep each segment's pause short, enough to share the cost of a commit.
+pub const MOVE_BATCH_MAX: usize = 16;
 
-/// How long one step of a move may take on the other node: a round trip, and work of some milliseconds.
-const STEP_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for one step of a move on the other node: a round trip plus a few milliseconds of work.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long an owner may take for a batch.
-const GIVE_WITHIN: Duration = Duration::from_secs(20);
+/// Timeout for an owner to move one batch.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Has `from` give these segments to `to`, all together; returns when that is applied there, or with what kept it.
-pub async fn shift(
-    asks: &Asks,
+/// Requests that `from` move `segments` to `to` as one batch. Returns once `from` has applied the assignment, or with
+/// the reason for failure.
+pub async fn request_move(
+    rpc: &Rpc,
     from: NodeId,
     to: NodeId,
     segments: &[(Segment, Epoch)],
     cause: Cause,
 ) -> Result<(), String> {
-    ask(asks, from, &Question::give(segments, to, cause), GIVE_WITHIN).await.map(drop)
+    call(rpc, from, &Question::give(segments, to, cause), TRANSFER_TIMEOUT).await.map(drop)
 }
 
-/// Gives the process that has done it.
-async fn ask(
-    asks: &Asks,
+/// Sends a migration request. Returns the incarnation of the process that executed it.
+async fn call(
+    rpc: &Rpc,
     node: NodeId,
-    question: &Question,
-    within: Duration,
+    request: &Question,
+    timeout: Duration,
 ) -> Result<Option<Incarnation>, String> {
-    let answer: Result<Answer, _> = asks.ask(node, Topic::Move, question, within).await;
+    let answer: Result<Answer, _> = rpc.call(node, Method::Migrate, request, timeout).await;
     answer.map_err(|error| error.to_string())?.result()
 }
 
-/// This node's part in planned moves. Clones are one.
+/// This node's endpoint for planned moves. Clones share state.
 #[derive(Clone, Debug)]
-pub struct Moves {
+pub struct Migrator {
     cluster: Cluster,
-    asks: Asks,
-    worker: Handle,
-    roster: Mailbox<Wish>,
-    luggage: Luggage,
-    opener: Opener,
-    calendar: Calendar,
-    /// One batch leaves at a time: what a node passes on and tells is bounded.
-    giving: Arc<Mutex<()>>,
+    rpc: Rpc,
+    worker: DatapathHandle,
+    supervisor: Mailbox<SupervisorRequest>,
+    migration_store: MigrationStore,
+    filter: FilterHandle,
+    cluster_clock: ClusterClock,
+    /// Allows one outgoing batch at a time, which bounds the forwarded packets and the transferred state.
+    transfer_lock: Arc<Mutex<()>>,
 }
 
-impl Moves {
-    /// Once the start of this process is applied here.
+impl Migrator {
+    /// Registers the RPC handler. Call only after this process's incarnation has been applied locally.
     pub fn new(
         cluster: Cluster,
-        asks: Asks,
-        worker: Handle,
-        roster: Mailbox<Wish>,
-        luggage: Luggage,
-        opener: Opener,
-        calendar: Calendar,
-    ) -> Moves {
+        rpc: Rpc,
+        worker: DatapathHandle,
+        supervisor: Mailbox<SupervisorRequest>,
+        migration_store: MigrationStore,
+        filter: FilterHandle,
+        cluster_clock: ClusterClock,
+    ) -> Migrator {
         let by = cluster.state().members().get(cluster.node()).map(|me| me.incarnation.0);
-        let moves =
-            Moves { cluster, asks, worker, roster, luggage, opener, calendar, giving: Arc::default() };
-        let desk = moves.clone();
-        moves.asks.on(Topic::Move, move |from, question: Question| {
-            let moves = desk.clone();
-            async move { Answer { by, ..Answer::of(moves.answer(from, question).await) } }
+        let migrator = Migrator {
+            cluster,
+            rpc,
+            worker,
+            supervisor,
+            migration_store,
+            filter,
+            cluster_clock,
+            transfer_lock: Arc::default(),
+        };
+        let handler = migrator.clone();
+        migrator.rpc.register(Method::Migrate, move |from, request: Question| {
+            let migrator = handler.clone();
+            async move { Answer { by, ..Answer::of(migrator.handle_request(from, request).await) } }
         });
-        moves
+        migrator
     }
 
-    /// The same for who holds a `Moves`.
-    pub async fn shift(
+    /// Calls the free function `request_move` with this node's RPC handle.
+    pub async fn request_move(
         &self,
         from: NodeId,
         to: NodeId,
         segments: &[(Segment, Epoch)],
         cause: Cause,
     ) -> Result<(), String> {
-        shift(&self.asks, from, to, segments, cause).await
+        request_move(&self.rpc, from, to, segments, cause).await
     }
 
-    async fn ask(
+    async fn call(
         &self,
         node: NodeId,
-        question: &Question,
-        within: Duration,
+        request: &Question,
+        timeout: Duration,
     ) -> Result<Option<Incarnation>, String> {
-        ask(&self.asks, node, question, within).await
+        call(&self.rpc, node, request, timeout).await
     }
 
-    async fn answer(&self, from: NodeId, question: Question) -> Result<(), String> {
-        let unreadable = || "not understood".to_owned();
-        match question.kind.ok_or_else(unreadable)? {
+    async fn handle_request(&self, from: NodeId, request: Question) -> Result<(), String> {
+        let unreadable = || "malformed request".to_owned();
+        match request.kind.ok_or_else(unreadable)? {
             wire::Kind::Give(give) => {
                 let segments = give.segments.as_ref().and_then(wire::Segments::read);
                 let cause = wire::cause(give.cause);
                 let (Some(segments), Some(cause)) = (segments, cause) else { return Err(unreadable()) };
-                // It must be carried through also when nobody waits for the answer any more.
-                let moves = self.clone();
-                let given = tokio::spawn(async move { moves.give(NodeId(give.to), segments, cause).await });
+                // Spawned so that the move completes even if the caller stops waiting.
+                let migrator = self.clone();
+                let given =
+                    tokio::spawn(async move { migrator.transfer(NodeId(give.to), segments, cause).await });
                 given.await.map_err(|error| error.to_string())?
             }
             wire::Kind::Open(segments) => self.open(from, &segments.read().ok_or_else(unreadable)?).await,
-            wire::Kind::Take(take) => self.take(from, take),
+            wire::Kind::Take(take) => self.store_state(from, take),
             wire::Kind::Abandon(segments) => {
                 self.abandon(&segments.read().ok_or_else(unreadable)?).await;
                 Ok(())

@@ -1,7 +1,7 @@
-//! The leader's side of planned moves: has each owner give away what the plan says, one batch after the other.
+//! The leader's side of planned moves: requests the moves in the placement plan, one batch per owner at a time.
 //!
-//! Nothing is remembered but who is busy: after each batch the plan is made anew from the state, so a plan that has
-//! become wrong meanwhile is never carried on with.
+//! The only state is the set of busy owners. The plan is recomputed from the cluster state after each batch, so an
+//! outdated plan is never continued.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,27 +10,27 @@ use raft::state::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{BATCH, Moves};
-use crate::failover::placement::Shift;
+use super::{MOVE_BATCH_MAX, Migrator};
+use crate::failover::placement::SegmentMove;
 
-/// An owner that could not give is not asked again at once: its reason may last.
-const AFTER_FAILURE: Duration = Duration::from_millis(500);
+/// Delay before retrying an owner whose move failed, since the cause may persist.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub struct Shifts {
-    moves: Moves,
+pub struct MoveScheduler {
+    migrator: Migrator,
     running: JoinSet<(NodeId, Result<(), String>)>,
-    /// Owners that are giving now, or are left alone until then.
+    /// Owners with a move in progress (`None`), or in backoff until the given time.
     busy: BTreeMap<NodeId, Option<Instant>>,
 }
 
-impl Shifts {
-    pub fn new(moves: Moves) -> Shifts {
-        Shifts { moves, running: JoinSet::new(), busy: BTreeMap::new() }
+impl MoveScheduler {
+    pub fn new(migrator: Migrator) -> MoveScheduler {
+        MoveScheduler { migrator, running: JoinSet::new(), busy: BTreeMap::new() }
     }
 
-    /// Begins what can begin: one batch of each owner that gives nothing yet.
-    pub fn begin(&mut self, shifts: Vec<Shift>) {
+    /// Starts one batch for each owner that is not busy.
+    pub fn start(&mut self, shifts: Vec<SegmentMove>) {
         let now = Instant::now();
         self.busy.retain(|_, until| until.is_none_or(|until| until > now));
         for shift in shifts {
@@ -38,27 +38,27 @@ impl Shifts {
                 continue;
             }
             self.busy.insert(shift.from, None);
-            let moves = self.moves.clone();
-            let most = if shift.urgent { shift.segments.len() } else { BATCH };
-            let batch: Vec<_> = shift.segments.into_iter().take(most).collect();
+            let migrator = self.migrator.clone();
+            let limit = if shift.urgent { shift.segments.len() } else { MOVE_BATCH_MAX };
+            let batch: Vec<_> = shift.segments.into_iter().take(limit).collect();
             self.running.spawn(async move {
-                (shift.from, moves.shift(shift.from, shift.to, &batch, shift.cause).await)
+                (shift.from, migrator.request_move(shift.from, shift.to, &batch, shift.cause).await)
             });
         }
     }
 
-    /// One batch has ended, well or not; never, while none is under way.
-    pub async fn ended(&mut self) {
+    /// Waits for a batch to succeed or fail. Never completes while none is running.
+    pub async fn next_completion(&mut self) {
         let Some(ended) = self.running.join_next().await else { return std::future::pending().await };
         match ended {
             Ok((from, Ok(()))) => {
                 self.busy.remove(&from);
             }
             Ok((from, Err(why))) => {
-                tracing::info!(%from, why, "segments stay where they are for now");
-                self.busy.insert(from, Some(Instant::now() + AFTER_FAILURE));
+                tracing::info!(%from, why, "planned move failed; segments keep their owner for now");
+                self.busy.insert(from, Some(Instant::now() + RETRY_DELAY));
             }
-            Err(error) => tracing::error!(%error, "a planned move ended without an outcome"),
+            Err(error) => tracing::error!(%error, "planned move task failed"),
         }
     }
 }

@@ -7,117 +7,117 @@ use raft::state::{Assign, Cause, Command, NodeId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::wire::{Part, Question};
-use super::{Moves, STEP_WITHIN};
-use crate::datapath::Order;
+use super::{Migrator, STEP_TIMEOUT};
+use crate::datapath::WorkerCommand;
 use crate::datapath::held::DigestKey;
-use crate::segment::supervisor::Wish;
+use crate::segment::supervisor::SupervisorRequest;
 
-impl Moves {
-    /// Gives these segments of ours to `to`, in the epochs named. On an error this node goes on serving them.
-    pub(super) async fn give(
+impl Migrator {
+    /// Moves the owned `segments`, at the given epochs, to `to`. On error, this node continues to serve them.
+    pub(super) async fn transfer(
         &self,
         to: NodeId,
         segments: Vec<(Segment, Epoch)>,
         cause: Cause,
     ) -> Result<(), String> {
-        let _turn = self.giving.lock().await;
+        let _turn = self.transfer_lock.lock().await;
         let state = self.cluster.state();
-        let ours = |&&(segment, epoch): &&(Segment, Epoch)| {
+        let is_owned = |&&(segment, epoch): &&(Segment, Epoch)| {
             let grant = state.segment(segment);
             let owner = grant.owner.map(|owner| owner.node);
             grant.state.is_served() && owner == Some(self.cluster.node()) && grant.epoch == epoch
         };
-        let segments: Vec<(Segment, Epoch)> = segments.iter().filter(ours).copied().collect();
+        let segments: Vec<(Segment, Epoch)> = segments.iter().filter(is_owned).copied().collect();
         if segments.is_empty() {
-            // Somebody was faster.
+            // A concurrent change has already reassigned them.
             return Ok(());
         }
         let member = state.members().get(to).ok_or("no such member")?;
         if to == self.cluster.node() {
-            return Err("it owns them already".into());
+            return Err("the target already owns the segments".into());
         }
         if !state.stale().is_empty() {
             self.pause_recovery(&segments).await;
         }
-        self.watch(&segments).await?;
-        let incarnation = match self.ask(to, &Question::open(&segments), STEP_WITHIN).await {
-            // The process that holds the packets from now on: its start may not be applied here yet.
+        self.record_forwarded(&segments).await?;
+        let incarnation = match self.call(to, &Question::open(&segments), STEP_TIMEOUT).await {
+            // Use the incarnation that now holds the packets; its start may not be applied locally yet.
             Ok(opened_by) => opened_by.unwrap_or(member.incarnation),
             Err(why) => {
-                // Nothing has left yet: this epoch goes on.
+                // No state has been sent yet, so this epoch continues.
                 self.abandon(&segments).await;
                 return Err(why);
             }
         };
         let parts = match self.close(&segments, to).await {
             Ok(parts) => parts,
-            Err(why) => return Err(self.call_off(to, &segments, why).await),
+            Err(why) => return Err(self.abort_transfer(to, &segments, why).await),
         };
-        for take in Question::takes(parts) {
-            if let Err(why) = self.ask(to, &take, STEP_WITHIN).await {
-                return Err(self.call_off(to, &segments, why).await);
+        for take in Question::split_takes(parts) {
+            if let Err(why) = self.call(to, &take, STEP_TIMEOUT).await {
+                return Err(self.abort_transfer(to, &segments, why).await);
             }
         }
         let assign = self.assign(&segments, to, incarnation, cause);
         match self.cluster.propose(Command::Assign(assign)).await {
             Ok(_) => Ok(()),
             Err(ProposeError::Unknown) => {
-                // Committed late or never: our own next epoch decides which of the two it was.
-                let why = self.call_off(to, &segments, "not known to be committed".into()).await;
-                if self.all_went_to(to, &segments) { Ok(()) } else { Err(why) }
+                // The Assign may still commit. Reclaiming the segments in the next epoch settles the outcome.
+                let why = self.abort_transfer(to, &segments, "commit outcome unknown".into()).await;
+                if self.are_all_owned_by(to, &segments) { Ok(()) } else { Err(why) }
             }
-            Err(error) => Err(self.call_off(to, &segments, error.to_string()).await),
+            Err(error) => Err(self.abort_transfer(to, &segments, error.to_string()).await),
         }
     }
 
-    /// Lets the rekeys of stale IKE SAs that are under way finish here: the next owner may not use their responses.
+    /// Waits for pending rekeys of stale IKE SAs to finish, because the next owner may not use their responses.
     async fn pause_recovery(&self, segments: &[(Segment, Epoch)]) {
         let (waiting, mut finished) = mpsc::channel(1);
         let segments = segments.iter().map(|&(segment, _)| segment).collect();
-        self.roster.send(Wish::PauseRecovery { segments, waiting }).await;
-        if tokio::time::timeout(STEP_WITHIN, finished.recv()).await.is_err() {
-            tracing::warn!("segments move while a stale IKE SA is being rekeyed");
+        self.supervisor.send(SupervisorRequest::PauseRecovery { segments, waiting }).await;
+        if tokio::time::timeout(STEP_TIMEOUT, finished.recv()).await.is_err() {
+            tracing::warn!("moving segments while a stale IKE SA is being rekeyed");
         }
     }
 
-    /// Begins to note what is forwarded, before the next owner begins to see it, too.
-    async fn watch(&self, segments: &[(Segment, Epoch)]) -> Result<(), String> {
+    /// Starts recording digests of forwarded packets, before the target also starts to receive them.
+    async fn record_forwarded(&self, segments: &[(Segment, Epoch)]) -> Result<(), String> {
         let mut key = DigestKey::default();
         OsRng.fill(&mut key);
         for &(segment, _) in segments {
-            let (watched, begun) = oneshot::channel();
-            let watch = vec![Order::Watch { segment, key, watched }];
-            self.worker.tell(segment, watch).await.map_err(|error| error.to_string())?;
-            begun.await.map_err(|_| "this node is being stopped".to_owned())?;
+            let (watched, started) = oneshot::channel();
+            let watch = vec![WorkerCommand::Watch { segment, key, watched }];
+            self.worker.send(segment, watch).await.map_err(|error| error.to_string())?;
+            started.await.map_err(|_| "this node is shutting down".to_owned())?;
         }
         Ok(())
     }
 
-    /// Nothing is sent or received for the segments any more; what the next owner needs.
+    /// Stops sending and receiving for the segments. Returns the state that the target needs.
     async fn close(&self, segments: &[(Segment, Epoch)], to: NodeId) -> Result<Vec<Part>, String> {
         let (answer, closed) = oneshot::channel();
-        let wish = Wish::Close { segments: segments.to_vec(), to, answer };
-        if !self.roster.send(wish).await {
-            return Err("this node is being stopped".into());
+        let request = SupervisorRequest::Close { segments: segments.to_vec(), to, answer };
+        if !self.supervisor.send(request).await {
+            return Err("this node is shutting down".into());
         }
-        let parts = closed.await.map_err(|_| "this node is being stopped".to_owned())?;
+        let parts = closed.await.map_err(|_| "this node is shutting down".to_owned())?;
         if parts.len() < segments.len() {
-            return Err("the actor of a segment has failed".into());
+            return Err("a segment actor has failed".into());
         }
         Ok(parts)
     }
 
-    /// The epochs that were closed are over: this node takes the segments again under new ones, unless somebody else has
-    /// them by then. Returns `why`.
-    async fn call_off(&self, to: NodeId, segments: &[(Segment, Epoch)], why: String) -> String {
+    /// Aborts a move after the epochs were closed. Reclaims the segments in new epochs, unless another node owns them
+    /// by then. Returns `why`.
+    async fn abort_transfer(&self, to: NodeId, segments: &[(Segment, Epoch)], why: String) -> String {
         let (answer, reclaimed) = oneshot::channel();
-        if self.roster.send(Wish::Reclaim { segments: segments.to_vec(), answer }).await {
-            // When the roster goes away, so does the process.
+        if self.supervisor.send(SupervisorRequest::Reclaim { segments: segments.to_vec(), answer }).await {
+            // If the supervisor is gone, the process is exiting.
             let _ = reclaimed.await;
         }
-        // It forgets by itself after a while, should this not arrive.
-        let _ = self.ask(to, &Question::abandon(segments), STEP_WITHIN).await;
-        tracing::warn!(%to, segments = segments.len(), why, "a planned move came to nothing");
+        // If this request is lost, the target times out.
+        let _ = self.call(to, &Question::abandon(segments), STEP_TIMEOUT).await;
+        tracing::warn!(%to, segments = segments.len(), why, "planned move aborted");
         why
     }
 
@@ -128,11 +128,11 @@ impl Moves {
         incarnation: Incarnation,
         cause: Cause,
     ) -> Assign {
-        let at = self.calendar.utc();
+        let at = self.cluster_clock.utc();
         Assign { segments: segments.to_vec(), to, incarnation, standby: None, cause, at, takeover: None }
     }
 
-    fn all_went_to(&self, to: NodeId, segments: &[(Segment, Epoch)]) -> bool {
+    fn are_all_owned_by(&self, to: NodeId, segments: &[(Segment, Epoch)]) -> bool {
         let state = self.cluster.state();
         let mut owners = segments.iter().map(|&(segment, _)| state.segment(segment).owner);
         owners.all(|owner| owner.is_some_and(|owner| owner.node == to))

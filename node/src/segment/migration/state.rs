@@ -1,98 +1,101 @@
-//! What came along with segments that this node is about to own: exact windows and counters of a planned move, or the
-//! half-open IKE SAs and the accounts of sessions that their owner has told its standby.
+//! State received for segments that this node may soon own: exact replay windows and counters from a planned move, or
+//! the half-open IKE SAs and accounting sessions that an owner mirrors to its standby.
 //!
-//! Exact luggage belongs to one epoch. Who sends it never serves its own epoch again, so whoever brought the next epoch
-//! about, the move or a crash in the middle of it, nothing was received since. For any other epoch it is worthless.
+//! Exact state is valid for one epoch only. Its sender never serves the old epoch again, so no packet has been received
+//! since, whether the move or a crash during it started the next epoch. It is invalid for any other epoch.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
-use ipsec::esp::Carried;
+use ipsec::esp::MigratedChild;
 use ipsec::limits::{HALF_OPEN_BEFORE_COOKIE, HALF_OPEN_MS};
 use ipsec::types::{ChildSpi, Epoch, Millis, Segment};
 
 use crate::datapath::held::Forwarded;
 use crate::radius::account::Account;
-use crate::segment::accounting::{BOOK_MS, Book};
+use crate::segment::accounting::{Book, MIRRORED_ACCOUNTS_TTL_MS};
 
-/// Batches of mirrored half-open IKE SAs of one segment; the oldest gives way. Under load nothing is mirrored.
+/// Mirrored batches of half-open IKE SAs kept per segment; the oldest is evicted. Nothing is mirrored under load.
 const MIRRORED_MAX: usize = 4 * HALF_OPEN_BEFORE_COOKIE;
 
-/// Of one segment.
+/// The migrated state of one segment.
 #[derive(Debug, Default)]
-pub struct Bag {
-    pub children: HashMap<ChildSpi, Carried>,
-    /// For `ipsec::ike::Endpoint::import`, each with the milliseconds that it has lain here.
+pub struct MigratedSegment {
+    pub children: HashMap<ChildSpi, MigratedChild>,
+    /// Input for `ipsec::ike::Endpoint::import`, each with the milliseconds that it has been stored here.
     pub ike: Vec<(Secret, u64)>,
     pub forwarded: Forwarded,
     pub accounts: Vec<Account>,
 }
 
-/// Clones are one.
+/// Migrated and mirrored state, by segment. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub struct Luggage(Arc<Mutex<Shelf>>);
+pub struct MigrationStore(Arc<Mutex<StoreInner>>);
 
 #[derive(Debug, Default)]
-struct Shelf {
-    exact: HashMap<Segment, (Epoch, Bag)>,
+struct StoreInner {
+    exact: HashMap<Segment, (Epoch, MigratedSegment)>,
     mirrored: HashMap<Segment, Vec<(Millis, Secret)>>,
-    /// And when their owner has said last that they are so.
+    /// Accounting sessions, with the time of the owner's last update.
     accounts: HashMap<Segment, (Millis, BTreeMap<u64, Account>)>,
 }
 
-impl Luggage {
-    /// Of a planned move that makes `epoch` of the segment begin here.
-    pub fn put(&self, segment: Segment, epoch: Epoch, bag: Bag) {
-        self.lock().exact.insert(segment, (epoch, bag));
+impl MigrationStore {
+    /// Stores the state of a planned move that starts `epoch` of the segment on this node.
+    pub fn put(&self, segment: Segment, epoch: Epoch, migrated: MigratedSegment) {
+        self.lock().exact.insert(segment, (epoch, migrated));
     }
 
-    /// Nothing comes of that move.
+    /// Discards the state of an aborted move.
     pub fn forget(&self, segment: Segment) {
         self.lock().exact.remove(&segment);
     }
 
     pub fn mirror(&self, segment: Segment, half_open: Secret, now: Millis) {
-        let mut shelf = self.lock();
-        let line = shelf.mirrored.entry(segment).or_default();
-        line.retain(|(since, _)| now.since(*since) < HALF_OPEN_MS);
-        if line.len() == MIRRORED_MAX {
-            line.remove(0);
+        let mut inner = self.lock();
+        let queue = inner.mirrored.entry(segment).or_default();
+        queue.retain(|(since, _)| now.since(*since) < HALF_OPEN_MS);
+        if queue.len() == MIRRORED_MAX {
+            queue.remove(0);
         }
-        line.push((now, half_open));
+        queue.push((now, half_open));
     }
 
-    pub fn account(&self, segment: Segment, book: Book, now: Millis) {
-        let mut shelf = self.lock();
-        shelf.accounts.retain(|_, (heard, _)| now.since(*heard) < BOOK_MS);
-        let (heard, accounts) = shelf.accounts.entry(segment).or_default();
-        *heard = now;
-        if book.whole {
+    pub fn update_accounts(&self, segment: Segment, update: Book, now: Millis) {
+        let mut inner = self.lock();
+        inner.accounts.retain(|_, (updated_at, _)| now.since(*updated_at) < MIRRORED_ACCOUNTS_TTL_MS);
+        let (updated_at, accounts) = inner.accounts.entry(segment).or_default();
+        *updated_at = now;
+        if update.whole {
             accounts.clear();
         }
-        accounts.extend(book.accounts.into_iter().map(|account| (account.id, account)));
-        for id in book.over {
+        accounts.extend(update.accounts.into_iter().map(|account| (account.id, account)));
+        for id in update.over {
             accounts.remove(&id);
         }
     }
 
-    /// What there is for this epoch of the segment. True: it is exact.
-    pub fn take(&self, segment: Segment, epoch: Epoch, now: Millis) -> (Bag, bool) {
-        let mut shelf = self.lock();
-        let mirrored = shelf.mirrored.remove(&segment).unwrap_or_default();
-        let accounts = shelf.accounts.remove(&segment).filter(|(heard, _)| now.since(*heard) < BOOK_MS);
-        match shelf.exact.remove(&segment) {
-            Some((of, bag)) if of == epoch => (bag, true),
+    /// Removes and returns the state for this epoch of the segment, and whether it is exact.
+    pub fn take(&self, segment: Segment, epoch: Epoch, now: Millis) -> (MigratedSegment, bool) {
+        let mut inner = self.lock();
+        let mirrored = inner.mirrored.remove(&segment).unwrap_or_default();
+        let accounts = inner
+            .accounts
+            .remove(&segment)
+            .filter(|(updated_at, _)| now.since(*updated_at) < MIRRORED_ACCOUNTS_TTL_MS);
+        match inner.exact.remove(&segment) {
+            Some((of, migrated)) if of == epoch => (migrated, true),
             _ => {
                 let young = mirrored.into_iter().filter(|(since, _)| now.since(*since) < HALF_OPEN_MS);
                 let ike = young.map(|(since, it)| (it, now.since(since))).collect();
                 let accounts = accounts.map(|(_, it)| it.into_values().collect()).unwrap_or_default();
-                (Bag { ike, accounts, ..Bag::default() }, false)
+                (MigratedSegment { ike, accounts, ..MigratedSegment::default() }, false)
             }
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shelf> {
+    fn lock(&self) -> MutexGuard<'_, StoreInner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -103,59 +106,62 @@ mod tests {
 
     const SEGMENT: Segment = Segment(7);
 
-    fn note(octet: u8) -> Secret {
+    fn secret(octet: u8) -> Secret {
         Secret::from(vec![octet])
     }
 
     #[test]
-    fn exact_luggage_is_of_one_epoch_and_taken_once() {
-        let luggage = Luggage::default();
-        let bag = || Bag { ike: vec![(note(1), 0)], ..Bag::default() };
-        luggage.put(SEGMENT, Epoch(5), bag());
-        let (taken, exact) = luggage.take(SEGMENT, Epoch(5), Millis(0));
-        assert!(exact && taken.ike == [(note(1), 0)]);
-        assert!(!luggage.take(SEGMENT, Epoch(5), Millis(0)).1, "once");
-        luggage.put(SEGMENT, Epoch(5), bag());
-        let (taken, exact) = luggage.take(SEGMENT, Epoch(6), Millis(0));
-        assert!(!exact && taken.ike.is_empty(), "somebody has served it since");
-        assert!(!luggage.take(SEGMENT, Epoch(5), Millis(0)).1, "and it is thrown away");
+    fn exact_state_is_valid_for_one_epoch_and_taken_once() {
+        let store = MigrationStore::default();
+        let migrated = || MigratedSegment { ike: vec![(secret(1), 0)], ..MigratedSegment::default() };
+        store.put(SEGMENT, Epoch(5), migrated());
+        let (taken, exact) = store.take(SEGMENT, Epoch(5), Millis(0));
+        assert!(exact && taken.ike == [(secret(1), 0)]);
+        assert!(!store.take(SEGMENT, Epoch(5), Millis(0)).1, "once");
+        store.put(SEGMENT, Epoch(5), migrated());
+        let (taken, exact) = store.take(SEGMENT, Epoch(6), Millis(0));
+        assert!(!exact && taken.ike.is_empty(), "the segment was served in between");
+        assert!(!store.take(SEGMENT, Epoch(5), Millis(0)).1, "stale state is discarded");
     }
 
-    /// Of another time are the accounts of who was a standby once and was not told that it is none any more.
+    /// A former standby that was not notified of its replacement holds outdated accounts.
     #[test]
-    fn accounts_are_those_of_a_moment_ago() {
-        let luggage = Luggage::default();
+    fn accounts_follow_updates_and_expire() {
+        let store = MigrationStore::default();
         let account = |id| Account { id, ..Account::default() };
-        let book = |whole, accounts: &[u64], over: &[u64]| Book {
+        let update = |whole, accounts: &[u64], over: &[u64]| Book {
             whole,
             accounts: accounts.iter().map(|&id| account(id)).collect(),
             over: over.to_vec(),
             ..Book::default()
         };
         let taken = |now| {
-            let accounts = luggage.take(SEGMENT, Epoch(2), now).0.accounts;
+            let accounts = store.take(SEGMENT, Epoch(2), now).0.accounts;
             accounts.iter().map(|account| account.id).collect::<Vec<_>>()
         };
-        luggage.account(SEGMENT, book(true, &[1, 2], &[]), Millis(0));
-        luggage.account(SEGMENT, book(false, &[3], &[1]), Millis(1_000));
+        store.update_accounts(SEGMENT, update(true, &[1, 2], &[]), Millis(0));
+        store.update_accounts(SEGMENT, update(false, &[3], &[1]), Millis(1_000));
         assert_eq!(taken(Millis(1_500)), [2, 3]);
         assert!(taken(Millis(1_500)).is_empty(), "once");
-        luggage.account(SEGMENT, book(true, &[1, 2], &[]), Millis(0));
-        luggage.account(SEGMENT, book(true, &[3], &[]), Millis(1_000));
+        store.update_accounts(SEGMENT, update(true, &[1, 2], &[]), Millis(0));
+        store.update_accounts(SEGMENT, update(true, &[3], &[]), Millis(1_000));
         assert_eq!(taken(Millis(1_500)), [3]);
-        luggage.account(SEGMENT, book(true, &[1], &[]), Millis(0));
-        assert!(taken(Millis(BOOK_MS)).is_empty());
+        store.update_accounts(SEGMENT, update(true, &[1], &[]), Millis(0));
+        assert!(taken(Millis(MIRRORED_ACCOUNTS_TTL_MS)).is_empty());
     }
 
     #[test]
-    fn what_was_mirrored_is_bounded_and_ages() {
-        let luggage = Luggage::default();
+    fn mirrored_sas_are_bounded_and_expire() {
+        let store = MigrationStore::default();
         for n in 0..=MIRRORED_MAX {
-            luggage.mirror(SEGMENT, note(n as u8), Millis(n as u64));
+            store.mirror(SEGMENT, secret(n as u8), Millis(n as u64));
         }
-        let (bag, exact) = luggage.take(SEGMENT, Epoch(2), Millis(HALF_OPEN_MS + 2));
+        let (migrated, exact) = store.take(SEGMENT, Epoch(2), Millis(HALF_OPEN_MS + 2));
         assert!(!exact);
-        assert_eq!((bag.ike.len(), bag.ike.first()), (MIRRORED_MAX - 2, Some(&(note(3), HALF_OPEN_MS - 1))));
-        assert!(luggage.take(SEGMENT, Epoch(2), Millis(0)).0.ike.is_empty());
+        assert_eq!(
+            (migrated.ike.len(), migrated.ike.first()),
+            (MIRRORED_MAX - 2, Some(&(secret(3), HALF_OPEN_MS - 1)))
+        );
+        assert!(store.take(SEGMENT, Epoch(2), Millis(0)).0.ike.is_empty());
     }
 }

@@ -1,20 +1,19 @@
-//! A planned move and everything that can go wrong in the middle of it: one real member, and a next owner that answers
-//! as each test wants it.
+//! Tests planned moves and their failures, with one real member and a scripted target.
 
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::Either;
 use ipsec::types::{Incarnation, Millis};
 use raft::state::{
-    AddMember, Command, CreateToken, Effect, KeyHash, NewMember, Start, Suffrage, TokenId, TokenProof,
+    AddMember, Command, CreateToken, Effect, KeyHash, NewMember, ProcessStart, Suffrage, TokenId, TokenProof,
     TokenUse,
 };
 use raft::transport::BoxFuture;
 
 use super::*;
-use crate::cluster::rpc::tests::Wire;
-use crate::segment::Shared;
-use crate::segment::supervisor::Routes;
+use crate::cluster::rpc::tests::TestNetwork;
+use crate::segment::NodeContext;
+use crate::segment::supervisor::Mailboxes;
 use crate::test_support::{member_with, until};
 
 const OWNER: NodeId = NodeId(1);
@@ -22,56 +21,56 @@ const SEGMENT: Segment = Segment(7);
 const RUN: Incarnation = Incarnation(0x22);
 const NEXT_RUN: Incarnation = Incarnation(0x23);
 
-/// What the next owner makes of a question, by its name.
-type Answers = Arc<dyn Fn(&'static str) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// The target's scripted response to each request kind.
+type Responder = Arc<dyn Fn(&'static str) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-struct Lab {
-    shared: Shared,
-    routes: Routes,
+struct Fixture {
+    shared: NodeContext,
+    routes: Mailboxes,
     next: NodeId,
-    /// Which process it says that it is.
-    runs_as: Option<Incarnation>,
-    /// What the next owner was asked, in order.
-    asked: Arc<Mutex<Vec<&'static str>>>,
-    wire: Wire,
+    /// The incarnation that the target reports.
+    reported_incarnation: Option<Incarnation>,
+    /// The requests that the target received, in order.
+    requests: Arc<Mutex<Vec<&'static str>>>,
+    wire: TestNetwork,
     stop: tokio::sync::watch::Sender<bool>,
     _dir: tempfile::TempDir,
 }
 
-impl Lab {
-    async fn new() -> Lab {
-        let (dir, wire) = (tempfile::tempdir().unwrap(), Wire::default());
-        let (shared, routes, stop) = member_with(dir.path(), wire.plug(OWNER)).await;
+impl Fixture {
+    async fn new() -> Fixture {
+        let (dir, wire) = (tempfile::tempdir().unwrap(), TestNetwork::default());
+        let (shared, routes, stop) = member_with(dir.path(), wire.connect(OWNER)).await;
         until(|| routes.served() == Segment::COUNT).await;
         let next = join(&shared.cluster).await;
-        let asked = Arc::default();
-        Lab { shared, routes, next, runs_as: None, asked, wire, stop, _dir: dir }
+        let requests = Arc::default();
+        Fixture { shared, routes, next, reported_incarnation: None, requests, wire, stop, _dir: dir }
     }
 
-    /// Moves the segment while the next owner answers so.
-    async fn give(&self, answers: Answers) -> Result<(), String> {
-        let asks = self.wire.plug(self.next);
-        let (asked, by) = (self.asked.clone(), self.runs_as.map(|it| it.0));
-        asks.on(Topic::Move, move |from, question: Question| {
+    /// Moves the segment to a target that responds with `responder`.
+    async fn move_segment(&self, responder: Responder) -> Result<(), String> {
+        let rpc = self.wire.connect(self.next);
+        let (requests, by) = (self.requests.clone(), self.reported_incarnation.map(|it| it.0));
+        rpc.register(Method::Migrate, move |from, request: Question| {
             assert_eq!(from, OWNER);
-            let kind = match question.kind {
+            let kind = match request.kind {
                 Some(wire::Kind::Open(_)) => "open",
                 Some(wire::Kind::Take(_)) => "take",
                 Some(wire::Kind::Abandon(_)) => "abandon",
-                // The leader wants back what a node without a vote owns, sooner or later: no part of this move.
+                // The leader eventually reclaims segments from a non-voter; that is not part of this move.
                 Some(wire::Kind::Give(_)) => return Either::Left(std::future::pending()),
                 None => "another",
             };
-            asked.lock().unwrap().push(kind);
-            let answer = answers(kind);
+            requests.lock().unwrap().push(kind);
+            let answer = responder(kind);
             Either::Right(async move { Answer { by, ..Answer::of(answer.await) } })
         });
         let segments = [(SEGMENT, self.grant().0)];
-        shift(&self.shared.asks, OWNER, self.next, &segments, Cause::Moved).await
+        request_move(&self.shared.rpc, OWNER, self.next, &segments, Cause::Moved).await
     }
 
-    /// The log tells of another process of the next owner once that has opened.
-    fn starts_anew(&self) -> Answers {
+    /// Returns a responder that logs a new incarnation of the target after Open.
+    fn restarting_target(&self) -> Responder {
         let (cluster, next) = (self.shared.cluster.clone(), self.next);
         Arc::new(move |kind| {
             let cluster = cluster.clone();
@@ -89,26 +88,26 @@ impl Lab {
         (grant.epoch, grant.owner.unwrap().node)
     }
 
-    /// Whether this node serves the segment, in a new epoch or in the old one.
-    async fn is_ours_again(&self, epoch: Epoch) {
-        until(|| self.routes.to(SEGMENT).is_some()).await;
+    /// Waits until this node serves the segment, and asserts that it does so in `epoch`.
+    async fn assert_owned(&self, epoch: Epoch) {
+        until(|| self.routes.get(SEGMENT).is_some()).await;
         assert_eq!(self.grant(), (epoch, OWNER));
         assert!(!self.routes.is_leaving(SEGMENT));
     }
 
-    fn asked(&self) -> Vec<&'static str> {
-        self.asked.lock().unwrap().clone()
+    fn requests(&self) -> Vec<&'static str> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
-/// Else an actor that ends with the runtime of its test counts as a fault, and that ends the process with all other tests.
-impl Drop for Lab {
+/// Otherwise an actor dropped with the test's runtime counts as a failure, which exits the process and all other tests.
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.stop.send_replace(true);
     }
 }
 
-/// A second member, in the log alone.
+/// Adds a second member that exists only in the log.
 pub(crate) async fn join(cluster: &Cluster) -> NodeId {
     let token = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
     let create = CreateToken {
@@ -124,28 +123,28 @@ pub(crate) async fn join(cluster: &Cluster) -> NodeId {
         name: "edge-2".into(),
         address: "192.0.2.2:7400".into(),
         software: "0.1.0".into(),
-        speaks: raft::state::speaks(),
+        max_version: raft::state::supported_version(),
     };
     let add = AddMember { member, key: KeyHash([2; 32]), token, replaces: None, at: Millis(2) };
     let Effect::Joined(node) = cluster.propose(Command::AddMember(add)).await.unwrap().effect else {
-        panic!("it joined")
+        panic!("expected Effect::Joined")
     };
     start(cluster, node, Incarnation(0), RUN).await;
     node
 }
 
 async fn start(cluster: &Cluster, node: NodeId, expected: Incarnation, incarnation: Incarnation) {
-    let start = Start {
+    let start = ProcessStart {
         incarnation,
         address: "192.0.2.2:7400".into(),
         software: "0.1.0".into(),
-        speaks: raft::state::speaks(),
+        max_version: raft::state::supported_version(),
         at: Millis(3),
     };
     cluster.propose(Command::Incarnate { node, expected, start }).await.unwrap();
 }
 
-fn always(answer: impl Fn(&'static str) -> Result<(), String> + Send + Sync + 'static) -> Answers {
+fn always(answer: impl Fn(&'static str) -> Result<(), String> + Send + Sync + 'static) -> Responder {
     Arc::new(move |kind| {
         let answer = answer(kind);
         Box::pin(async move { answer })
@@ -153,81 +152,85 @@ fn always(answer: impl Fn(&'static str) -> Result<(), String> + Send + Sync + 's
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_owner_gets_the_segment_and_all_that_comes_along() {
-    let lab = Lab::new().await;
-    let (epoch, _) = lab.grant();
-    lab.give(always(|_| Ok(()))).await.unwrap();
-    assert_eq!(lab.grant(), (epoch.next().unwrap(), lab.next));
-    assert_eq!(lab.asked(), ["open", "take"]);
-    until(|| !lab.routes.is_leaving(SEGMENT)).await;
-    assert!(lab.routes.to(SEGMENT).is_none());
-    assert_eq!(lab.routes.served(), Segment::COUNT - 1, "nothing else has moved");
+async fn target_receives_segment_and_state() {
+    let fixture = Fixture::new().await;
+    let (epoch, _) = fixture.grant();
+    fixture.move_segment(always(|_| Ok(()))).await.unwrap();
+    assert_eq!(fixture.grant(), (epoch.next().unwrap(), fixture.next));
+    assert_eq!(fixture.requests(), ["open", "take"]);
+    until(|| !fixture.routes.is_leaving(SEGMENT)).await;
+    assert!(fixture.routes.get(SEGMENT).is_none());
+    assert_eq!(fixture.routes.served(), Segment::COUNT - 1, "nothing else has moved");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_next_owner_that_does_not_open_costs_nothing() {
-    let lab = Lab::new().await;
-    let (epoch, _) = lab.grant();
-    let refused = lab.give(always(|_| Err("busy".into()))).await;
+async fn rejected_open_keeps_epoch() {
+    let fixture = Fixture::new().await;
+    let (epoch, _) = fixture.grant();
+    let refused = fixture.move_segment(always(|_| Err("busy".into()))).await;
     assert_eq!(refused, Err("busy".into()));
-    assert_eq!(lab.asked(), ["open"]);
-    lab.is_ours_again(epoch).await;
+    assert_eq!(fixture.requests(), ["open"]);
+    fixture.assert_owned(epoch).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_epoch_that_was_told_is_over_when_the_move_fails() {
-    let lab = Lab::new().await;
-    let (epoch, _) = lab.grant();
+async fn failure_after_sending_state_ends_epoch() {
+    let fixture = Fixture::new().await;
+    let (epoch, _) = fixture.grant();
     let fails = |kind| if kind == "take" { Err("no room".into()) } else { Ok(()) };
-    assert!(lab.give(always(fails)).await.is_err());
-    lab.is_ours_again(epoch.next().unwrap()).await;
-    assert_eq!(lab.asked(), ["open", "take", "abandon"]);
-    // And it can be moved again.
-    lab.give(always(|_| Ok(()))).await.unwrap();
-    assert_eq!(lab.grant().1, lab.next);
+    assert!(fixture.move_segment(always(fails)).await.is_err());
+    fixture.assert_owned(epoch.next().unwrap()).await;
+    assert_eq!(fixture.requests(), ["open", "take", "abandon"]);
+    // The segment can be moved again.
+    fixture.move_segment(always(|_| Ok(()))).await.unwrap();
+    assert_eq!(fixture.grant().1, fixture.next);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_next_owner_that_falls_silent_does_not_keep_the_segment() {
-    let lab = Lab::new().await;
-    let (epoch, _) = lab.grant();
-    let silent: Answers = Arc::new(|kind| match kind {
+async fn segment_is_reclaimed_from_silent_target() {
+    let fixture = Fixture::new().await;
+    let (epoch, _) = fixture.grant();
+    let silent: Responder = Arc::new(|kind| match kind {
         "take" => Box::pin(std::future::pending()),
         _ => Box::pin(async { Ok(()) }),
     });
-    assert!(lab.give(silent).await.is_err());
-    lab.is_ours_again(epoch.next().unwrap()).await;
+    assert!(fixture.move_segment(silent).await.is_err());
+    fixture.assert_owned(epoch.next().unwrap()).await;
 }
 
-/// The process that took what came along is gone: another one would know nothing of it.
+/// The process that received the state is gone, and its successor does not have that state.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_next_owner_that_starts_anew_in_the_middle_is_not_given_the_segment() {
-    let mut lab = Lab::new().await;
-    lab.runs_as = Some(RUN);
-    let (epoch, _) = lab.grant();
-    assert!(lab.give(lab.starts_anew()).await.is_err());
-    lab.is_ours_again(epoch.next().unwrap()).await;
+async fn target_restart_aborts_move() {
+    let mut fixture = Fixture::new().await;
+    fixture.reported_incarnation = Some(RUN);
+    let (epoch, _) = fixture.grant();
+    assert!(fixture.move_segment(fixture.restarting_target()).await.is_err());
+    fixture.assert_owned(epoch.next().unwrap()).await;
 }
 
-/// The leader has a node get its share as soon as that has started, and the owner may hear of the start later.
+/// The leader moves segments to a node as soon as it starts, possibly before the owner has applied that start.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_segment_goes_to_the_process_that_has_opened() {
-    let mut lab = Lab::new().await;
-    lab.runs_as = Some(NEXT_RUN);
-    lab.give(lab.starts_anew()).await.unwrap();
-    assert_eq!(lab.grant().1, lab.next);
+async fn segment_is_assigned_to_incarnation_that_opened() {
+    let mut fixture = Fixture::new().await;
+    fixture.reported_incarnation = Some(NEXT_RUN);
+    fixture.move_segment(fixture.restarting_target()).await.unwrap();
+    assert_eq!(fixture.grant().1, fixture.next);
 }
 
-/// As after a takeover that was faster.
+/// Happens when a takeover wins the race.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_ours_any_more_is_left_alone() {
-    let lab = Lab::new().await;
-    let (epoch, _) = lab.grant();
+async fn outdated_or_invalid_move_changes_nothing() {
+    let fixture = Fixture::new().await;
+    let (epoch, _) = fixture.grant();
     let late = [(SEGMENT, Epoch(epoch.0 + 1))];
-    shift(&lab.shared.asks, OWNER, lab.next, &late, Cause::Moved).await.unwrap();
-    lab.is_ours_again(epoch).await;
-    let nobody = NodeId(99);
-    assert!(shift(&lab.shared.asks, OWNER, nobody, &[(SEGMENT, epoch)], Cause::Moved).await.is_err());
-    assert!(shift(&lab.shared.asks, OWNER, OWNER, &[(SEGMENT, epoch)], Cause::Moved).await.is_err());
-    lab.is_ours_again(epoch).await;
+    request_move(&fixture.shared.rpc, OWNER, fixture.next, &late, Cause::Moved).await.unwrap();
+    fixture.assert_owned(epoch).await;
+    let unknown = NodeId(99);
+    assert!(
+        request_move(&fixture.shared.rpc, OWNER, unknown, &[(SEGMENT, epoch)], Cause::Moved).await.is_err()
+    );
+    assert!(
+        request_move(&fixture.shared.rpc, OWNER, OWNER, &[(SEGMENT, epoch)], Cause::Moved).await.is_err()
+    );
+    fixture.assert_owned(epoch).await;
 }

@@ -1,20 +1,20 @@
-//! What two nodes say to each other about segments that move.
+//! RPC messages for planned moves.
 
 use std::net::SocketAddr;
 
 use crypto::Secret;
-use ipsec::esp::Carried;
+use ipsec::esp::MigratedChild;
 use ipsec::esp::replay::WindowState;
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Incarnation, Segment};
 use prost::Message as _;
 use raft::state::{Cause, NodeId};
 
-use super::state::Bag;
-use crate::datapath::Closed;
+use super::state::MigratedSegment;
+use crate::datapath::ClosedSegment;
 use crate::datapath::held::Forwarded;
 use crate::radius::account::Account;
 
-/// Octets of luggage in one question: a part of one segment may be longer, and then goes alone. About 3,000 children.
+/// Bytes of migrated state per request, about 3,000 Child SAs. A single larger segment gets its own request.
 const TAKE_LEN_MAX: usize = 1 << 20;
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -25,21 +25,21 @@ pub struct Question {
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Kind {
-    /// To the owner: give these away.
+    /// To the owner: move these segments.
     #[prost(message, tag = "1")]
     Give(Give),
-    /// To the next owner: hold what arrives for these.
+    /// To the target: hold packets for these segments.
     #[prost(message, tag = "2")]
     Open(Segments),
-    /// To the next owner: this comes along.
+    /// To the target: the segments' state.
     #[prost(message, tag = "3")]
     Take(Take),
-    /// To who was to be the next owner: nothing comes of it.
+    /// To the target: the move is aborted.
     #[prost(message, tag = "4")]
     Abandon(Segments),
 }
 
-/// Each with the epoch that it has now.
+/// Segments with their current epochs.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Segments {
     #[prost(message, repeated, tag = "1")]
@@ -70,19 +70,19 @@ pub struct Take {
     pub parts: Vec<Part>,
 }
 
-/// Of one segment.
+/// The migrated state of one segment.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Part {
     #[prost(uint32, tag = "1")]
     pub segment: u32,
-    /// That is over at the sender.
+    /// The epoch that the sender has closed.
     #[prost(uint32, tag = "2")]
     pub epoch: u32,
     #[prost(message, repeated, tag = "3")]
     pub children: Vec<Child>,
     #[prost(bytes = "vec", tag = "4")]
     pub ike: Vec<u8>,
-    /// Keyed digests of inner packets that the sender has forwarded although the receiver saw them, too.
+    /// Keyed digests of inner packets that the sender forwarded and the receiver may also have received.
     #[prost(bytes = "vec", tag = "5")]
     pub digest_key: Vec<u8>,
     #[prost(fixed64, repeated, tag = "6")]
@@ -115,12 +115,12 @@ pub struct Child {
     pub heard_ago_ms: Option<u64>,
 }
 
-/// Done, or why not.
+/// Success, or the reason for rejection.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Answer {
     #[prost(string, optional, tag = "1")]
     pub refused: Option<String>,
-    /// The incarnation of who answers. Earlier versions do not tell it.
+    /// The responder's incarnation. Earlier versions omit it.
     #[prost(fixed64, optional, tag = "2")]
     pub by: Option<u64>,
 }
@@ -145,8 +145,8 @@ impl Question {
         Question { kind: Some(Kind::Open(segments.into())) }
     }
 
-    /// As many as it takes to keep each within the length of a question.
-    pub fn takes(parts: Vec<Part>) -> Vec<Question> {
+    /// Splits `parts` into requests of at most `TAKE_LEN_MAX` bytes.
+    pub fn split_takes(parts: Vec<Part>) -> Vec<Question> {
         let mut takes: Vec<(usize, Take)> = Vec::new();
         for part in parts {
             let len = part.encoded_len();
@@ -175,7 +175,7 @@ impl From<&[(Segment, Epoch)]> for Segments {
 }
 
 impl Segments {
-    /// `None`: a segment that there is not.
+    /// Returns `None` if a segment number is out of range.
     pub fn read(&self) -> Option<Vec<(Segment, Epoch)>> {
         let read = |it: &SegmentEpoch| Some((segment(it.segment)?, Epoch(it.epoch)));
         self.segments.iter().map(read).collect()
@@ -186,13 +186,13 @@ pub fn segment(number: u32) -> Option<Segment> {
     u8::try_from(number).ok().map(Segment)
 }
 
-/// The causes of planned moves.
+/// Decodes the cause of a planned move. Other causes yield `None`.
 pub fn cause(number: u32) -> Option<Cause> {
     [Cause::Drained, Cause::Rebalanced, Cause::Moved].into_iter().find(|&cause| cause as u32 == number)
 }
 
 impl Part {
-    pub fn new(segment: Segment, epoch: Epoch, closed: Closed, ike: &Secret) -> Part {
+    pub fn new(segment: Segment, epoch: Epoch, closed: ClosedSegment, ike: &Secret) -> Part {
         Part {
             segment: segment.0.into(),
             epoch: epoch.0,
@@ -204,19 +204,23 @@ impl Part {
         }
     }
 
-    /// The segment, the epoch that is over, and what comes along.
-    pub fn read(self) -> Option<(Segment, Epoch, Bag)> {
-        let children: Option<Vec<Carried>> = self.children.into_iter().map(Child::read).collect();
+    /// Returns the segment, the closed epoch and the migrated state.
+    pub fn read(self) -> Option<(Segment, Epoch, MigratedSegment)> {
+        let children: Option<Vec<MigratedChild>> = self.children.into_iter().map(Child::read).collect();
         let children = children?.into_iter().map(|child| (child.spi_in, child)).collect();
         let forwarded = Forwarded { key: self.digest_key.try_into().ok()?, digests: self.digests };
-        let bag =
-            Bag { children, ike: vec![(Secret::from(self.ike), 0)], forwarded, accounts: self.accounts };
-        Some((segment(self.segment)?, Epoch(self.epoch), bag))
+        let migrated = MigratedSegment {
+            children,
+            ike: vec![(Secret::from(self.ike), 0)],
+            forwarded,
+            accounts: self.accounts,
+        };
+        Some((segment(self.segment)?, Epoch(self.epoch), migrated))
     }
 }
 
-impl From<&Carried> for Child {
-    fn from(it: &Carried) -> Child {
+impl From<&MigratedChild> for Child {
+    fn from(it: &MigratedChild) -> Child {
         Child {
             spi_in: it.spi_in.0,
             edge: it.window.edge.0,
@@ -227,14 +231,14 @@ impl From<&Carried> for Child {
             octets_in: it.octets_in,
             packets_out: it.packets_out,
             octets_out: it.octets_out,
-            heard_ago_ms: it.heard_ago_ms,
+            heard_ago_ms: it.inbound_idle_ms,
         }
     }
 }
 
 impl Child {
-    fn read(self) -> Option<Carried> {
-        Some(Carried {
+    fn read(self) -> Option<MigratedChild> {
+        Some(MigratedChild {
             spi_in: ChildSpi(self.spi_in),
             window: WindowState { edge: EspSeq(self.edge), seen: self.seen },
             confirmed: self.confirmed,
@@ -243,7 +247,7 @@ impl Child {
             octets_in: self.octets_in,
             packets_out: self.packets_out,
             octets_out: self.octets_out,
-            heard_ago_ms: self.heard_ago_ms,
+            inbound_idle_ms: self.heard_ago_ms,
         })
     }
 }
@@ -254,8 +258,8 @@ mod tests {
     use crate::golden;
 
     #[test]
-    fn what_comes_along_arrives_as_it_was() {
-        let carried = Carried {
+    fn migrated_state_round_trips() {
+        let carried = MigratedChild {
             spi_in: ChildSpi(0x0700_0001),
             window: WindowState { edge: EspSeq(0x1_0000_0002), seen: vec![u64::MAX; 33] },
             confirmed: true,
@@ -264,22 +268,22 @@ mod tests {
             octets_in: 2,
             packets_out: 3,
             octets_out: 4,
-            heard_ago_ms: Some(0),
+            inbound_idle_ms: Some(0),
         };
         let forwarded = Forwarded { key: [7; 32], digests: vec![1, u64::MAX] };
-        let closed = Closed { children: vec![carried.clone()], forwarded: forwarded.clone() };
+        let closed = ClosedSegment { children: vec![carried.clone()], forwarded: forwarded.clone() };
         let part = Part::new(Segment(7), Epoch(3), closed, &Secret::from(vec![9, 9]));
-        let question = Question::takes(vec![part]).remove(0).encode_to_vec();
-        let Some(Kind::Take(mut take)) = Question::decode(&question[..]).unwrap().kind else { panic!() };
-        let (segment, epoch, bag) = take.parts.remove(0).read().unwrap();
-        assert_eq!((segment, epoch, &bag.children[&carried.spi_in]), (Segment(7), Epoch(3), &carried));
-        assert_eq!((bag.ike, bag.forwarded), (vec![(Secret::from(vec![9, 9]), 0)], forwarded));
+        let request = Question::split_takes(vec![part]).remove(0).encode_to_vec();
+        let Some(Kind::Take(mut take)) = Question::decode(&request[..]).unwrap().kind else { panic!() };
+        let (segment, epoch, migrated) = take.parts.remove(0).read().unwrap();
+        assert_eq!((segment, epoch, &migrated.children[&carried.spi_in]), (Segment(7), Epoch(3), &carried));
+        assert_eq!((migrated.ike, migrated.forwarded), (vec![(Secret::from(vec![9, 9]), 0)], forwarded));
     }
 
     #[test]
-    fn much_luggage_goes_in_several_questions_and_all_of_it() {
+    fn large_state_is_split_across_requests() {
         let part = |octets: usize| Part { ike: vec![0; octets], ..Part::default() };
-        let takes = Question::takes([400_000, 500_000, 300_000, 3_000_000, 1].map(part).to_vec());
+        let takes = Question::split_takes([400_000, 500_000, 300_000, 3_000_000, 1].map(part).to_vec());
         let sizes = takes.iter().map(|take| match &take.kind {
             Some(Kind::Take(take)) => take.parts.iter().map(|part| part.ike.len()).collect(),
             _ => Vec::new(),
@@ -288,18 +292,18 @@ mod tests {
             sizes.collect::<Vec<_>>(),
             [vec![400_000, 500_000], vec![300_000], vec![3_000_000], vec![1]]
         );
-        assert!(Question::takes(Vec::new()).is_empty());
+        assert!(Question::split_takes(Vec::new()).is_empty());
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn malformed_fields_are_rejected() {
         assert_eq!(Segments { segments: vec![SegmentEpoch { segment: 256, epoch: 1 }] }.read(), None);
         assert!(Part { segment: 1, children: vec![Child::default()], ..Part::default() }.read().is_none());
         assert_eq!((cause(Cause::Moved as u32), cause(Cause::NodeSilent as u32)), (Some(Cause::Moved), None));
     }
 
     #[test]
-    fn golden_questions() {
+    fn golden_requests() {
         let segments = [(Segment(7), Epoch(3)), (Segment(255), Epoch(1))];
         let child = Child {
             spi_in: 0x0700_0001,
@@ -322,14 +326,14 @@ mod tests {
             digests: vec![1, u64::MAX],
             accounts: Vec::new(),
         };
-        for (name, question) in [
+        for (name, request) in [
             ("give", Question::give(&segments, NodeId(5), Cause::Drained)),
             ("open", Question::open(&segments)),
-            ("take", Question::takes(vec![part]).remove(0)),
+            ("take", Question::split_takes(vec![part]).remove(0)),
             ("abandon", Question::abandon(&segments)),
         ] {
-            let old = golden::same(&format!("asks/move-{name}.v1.bin"), &question.encode_to_vec());
-            assert_eq!(Question::decode(&old[..]), Ok(question), "{name}");
+            let old = golden::same(&format!("asks/move-{name}.v1.bin"), &request.encode_to_vec());
+            assert_eq!(Question::decode(&old[..]), Ok(request), "{name}");
         }
         let answer = Answer::of(Err("why".into()));
         let old = golden::same("asks/move-answer.v1.bin", &answer.encode_to_vec());

@@ -1,4 +1,4 @@
-//! The protobuf messages of commands. Tags are never used again for another meaning.
+//! Protobuf messages for commands. Tags are never reused.
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Command {
@@ -273,7 +273,7 @@ pub struct Configure {
     pub expected_revision: u64,
     #[prost(string, tag = "2")]
     pub toml: String,
-    /// Sorted by name, each once.
+    /// Sorted by name, without duplicates.
     #[prost(message, repeated, tag = "3")]
     pub files: Vec<File>,
     #[prost(string, tag = "4")]

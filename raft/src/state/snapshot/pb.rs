@@ -1,4 +1,4 @@
-//! The protobuf messages of snapshots. Tags are never used again for another meaning.
+//! Protobuf messages for snapshots. Tags are never reused.
 
 use super::codec::pb::{Authority, File};
 
@@ -6,7 +6,7 @@ use super::codec::pb::{Authority, File};
 pub struct Record {
     #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20")]
     pub kind: Option<Kind>,
-    /// Outside the digest, so a reader that does not know it still accepts the snapshot.
+    /// Excluded from the digest, so a reader that ignores this field still accepts the snapshot.
     #[prost(message, optional, tag = "30")]
     pub stale: Option<Stale>,
 }
@@ -172,7 +172,7 @@ pub struct Lease {
     pub peer_kind: u32,
     #[prost(bytes = "vec", tag = "3")]
     pub peer: Vec<u8>,
-    /// Zero: released.
+    /// Zero if the address is released.
     #[prost(fixed64, tag = "4")]
     pub held_by: u64,
     #[prost(uint64, tag = "5")]

@@ -1,11 +1,11 @@
-//! Octets that earlier versions wrote must be read for ever: one file for each command, one for a snapshot.
+//! Golden files for each command and for a snapshot: data written by earlier versions must stay readable.
 
-use ipsec::record::{Outstanding, Purpose, Why};
+use ipsec::record::{CloseReason, Outstanding, Purpose};
 
 use super::*;
 use crate::golden;
 
-/// Every kind of command, with no field left at its default.
+/// Returns every kind of command, with no field left at its default.
 fn commands() -> Vec<(&'static str, Command)> {
     let guard = Guard { segment: SEG, epoch: Epoch(3), incarnation: RUN_A };
     let mut established = record(spi(SEG, 1), "alice@example.org", &["10.99.0.1", "2001:db8::1"]);
@@ -20,10 +20,10 @@ fn commands() -> Vec<(&'static str, Command)> {
         steps: vec![
             Step::Supersede { spi: spi(SEG, 2), silently: true },
             Step::Establish(Box::new(established)),
-            Step::Answered { message_id: MessageId(2), octets: vec![1, 2, 3] },
-            Step::Asked(Box::new(outstanding)),
-            Step::RemoveChild { spi_in: child_spi(SEG, 1), why: Why::Expired },
-            Step::SetPhase(Phase::Closing { why: Why::Terminated }),
+            Step::Responded { message_id: MessageId(2), octets: vec![1, 2, 3] },
+            Step::Requested(Box::new(outstanding)),
+            Step::RemoveChild { spi_in: child_spi(SEG, 1), why: CloseReason::Expired },
+            Step::SetPhase(Phase::Closing { why: CloseReason::Terminated }),
         ],
     };
     let Command::Assign(assign) = assign(vec![(SEG, Epoch(2)), (Segment(255), Epoch(0))], A, RUN_A) else {
@@ -31,8 +31,8 @@ fn commands() -> Vec<(&'static str, Command)> {
     };
     let takeover = Takeover {
         from: Owner { node: NodeId(5), incarnation: RUN_B },
-        standing: 2,
-        promisers: vec![(A, RUN_A), (NodeId(9), Incarnation(0xc1))],
+        fence_generation: 2,
+        granters: vec![(A, RUN_A), (NodeId(9), Incarnation(0xc1))],
         voters: None,
         silent_ms: 57,
     };
@@ -45,7 +45,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("incarnate", start_after(RUN_A, NodeId(5), RUN_B)),
         ("remove-member", Command::RemoveMember { node: NodeId(5) }),
         ("assign", Command::Assign(Assign { standby: Some(NodeId(5)), takeover: Some(takeover), ..assign })),
-        ("pardon", Command::Pardon(Pardon { node: NodeId(5), standing: 3 })),
+        ("pardon", Command::Unfence(Unfence { node: NodeId(5), fence_generation: 3 })),
         (
             "set-standby",
             Command::SetStandby(SetStandby {
@@ -64,30 +64,31 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("set-suffrage", Command::SetSuffrage { node: NodeId(5), suffrage: Suffrage::Learner }),
     ];
     #[cfg(feature = "next-version")]
-    if speaks() > 1 {
+    if supported_version() > 1 {
         return [commands, vec![("sweep-tokens", Command::SweepTokens(Millis(77)))]].concat();
     }
     commands
 }
 
-/// A state with something in each table.
+/// Returns a state with an entry in each table.
 fn world() -> World {
     let (mut world, b) = World::with_b();
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &["10.99.0.1", "2001:db8::1"]);
     world.establish(spi(SEG, 2), child_spi(SEG, 2), "bob@example.org", &["10.99.0.2"]);
-    let command = world.sa(spi(SEG, 2), vec![Step::Remove { why: Why::PeerDeleted }]);
-    world.done(command);
+    let command = world.sa(spi(SEG, 2), vec![Step::Remove { why: CloseReason::PeerDeleted }]);
+    world.apply_ok(command);
     let Command::Assign(plain) = assign(vec![(SEG, Epoch(1))], b, RUN_B) else { panic!("an assignment") };
     let from = Owner { node: A, incarnation: RUN_A };
-    let takeover = Takeover { from, standing: 0, promisers: vec![(b, RUN_B)], voters: None, silent_ms: 57 };
-    world.done(Command::Assign(Assign { takeover: Some(takeover), ..plain }));
-    world.done(Command::SetStandby(SetStandby { segments: vec![(SEG, Epoch(2))], standby: Some(A) }));
-    world.done(Command::SetDraining { node: b, draining: Draining::UntilStart });
-    world.done(Command::Pardon(Pardon { node: A, standing: 0 }));
-    world.done(configure(0, "version = 1\n"));
-    world.done(configure(1, "version = 1 # again\n"));
-    world.done(rotate(0, 1));
-    world.done(rotate(1, 2));
+    let takeover =
+        Takeover { from, fence_generation: 0, granters: vec![(b, RUN_B)], voters: None, silent_ms: 57 };
+    world.apply_ok(Command::Assign(Assign { takeover: Some(takeover), ..plain }));
+    world.apply_ok(Command::SetStandby(SetStandby { segments: vec![(SEG, Epoch(2))], standby: Some(A) }));
+    world.apply_ok(Command::SetDraining { node: b, draining: Draining::UntilStart });
+    world.apply_ok(Command::Unfence(Unfence { node: A, fence_generation: 0 }));
+    world.apply_ok(configure(0, "version = 1\n"));
+    world.apply_ok(configure(1, "version = 1 # again\n"));
+    world.apply_ok(rotate(0, 1));
+    world.apply_ok(rotate(1, 2));
     world
 }
 
@@ -95,8 +96,9 @@ fn world() -> World {
 fn golden_commands() {
     for (name, command) in commands() {
         assert_eq!(command.kind(), name);
-        let octets = golden::same(&format!("command-{name}.v{}.bin", command.since()), &command.encode());
-        assert_eq!(Command::decode(&octets), Ok(command.clone()), "{name}: an old log is read");
+        let bytes =
+            golden::same(&format!("command-{name}.v{}.bin", command.min_version()), &command.encode());
+        assert_eq!(Command::decode(&bytes), Ok(command.clone()), "{name}: an old log entry decodes");
     }
 }
 
@@ -104,31 +106,31 @@ fn golden_commands() {
 fn golden_snapshot() {
     let state = world().state;
     let mut now = Vec::new();
-    state.encode_snapshot(&mut now).expect("a vector takes all");
-    let octets = golden::same("snapshot.v1.bin", &now);
-    let old = State::decode_snapshot(&mut octets.as_slice()).expect("an old snapshot is read");
+    state.encode_snapshot(&mut now).expect("writing to a Vec cannot fail");
+    let bytes = golden::same("snapshot.v1.bin", &now);
+    let old = State::decode_snapshot(&mut bytes.as_slice()).expect("an old snapshot decodes");
     assert_eq!(old.digest(), state.digest());
     assert_eq!(old.applied(), state.applied());
 }
 
-/// The fuzzer of `apply` begins with a log that makes sense.
+/// Provides a valid log as the seed of the `apply` fuzzer.
 #[test]
 fn golden_history() {
     crate::entry::apply(&golden::then("../../fuzz/corpus/apply/history", &world().log));
 }
 
 #[test]
-fn what_is_not_known_is_an_error() {
-    let octets = Command::SetClusterVersion(2).encode();
-    let refused = |octets: &[u8]| Command::decode(octets).expect_err("not known here");
+fn unknown_format_command_or_field_is_rejected() {
+    let bytes = Command::SetClusterVersion(2).encode();
+    let refused = |bytes: &[u8]| Command::decode(bytes).expect_err("decoding must fail");
     assert_eq!(refused(&[]), DecodeError::Format(None));
-    assert_eq!(refused(&[&[2], &octets[1..]].concat()), DecodeError::Format(Some(2)));
-    assert_eq!(refused(&octets[..1]), DecodeError::Unknown, "no command at all");
-    // Field 15, a length of one: a command of the future.
+    assert_eq!(refused(&[&[2], &bytes[1..]].concat()), DecodeError::Format(Some(2)));
+    assert_eq!(refused(&bytes[..1]), DecodeError::Unknown, "no command at all");
+    // Field 15 with length one: a command from a future version.
     assert_eq!(refused(&[1, 0x7a, 1, 0]), DecodeError::Unknown);
-    // A known command with a field of the future behind it, or in it.
-    assert_eq!(refused(&[&octets[..], &[0x7a, 1, 0]].concat()), DecodeError::Unknown);
+    // A known command with an unknown field after or inside it.
+    assert_eq!(refused(&[&bytes[..], &[0x7a, 1, 0]].concat()), DecodeError::Unknown);
     let add = Command::RemoveMember { node: NodeId(5) }.encode();
-    assert_eq!(refused(&[&add[..], &octets[1..]].concat()), DecodeError::Unknown, "two commands in one");
+    assert_eq!(refused(&[&add[..], &bytes[1..]].concat()), DecodeError::Unknown, "two commands in one");
     assert!(matches!(refused(&[1, 0x2a, 0x02, 0x28, 0x63]), DecodeError::Malformed(_)), "cause 99");
 }

@@ -1,7 +1,7 @@
-//! Inner addresses: who gets which.
+//! Tests of inner address allocation.
 
 use ipsec::policy::Network;
-use ipsec::record::{Refusal as R, Why};
+use ipsec::record::{CloseReason, Refusal as R};
 
 use super::*;
 
@@ -10,19 +10,19 @@ fn network(text: &str) -> Network {
     Network { address: ip(address), prefix: prefix.parse().expect("a number") }
 }
 
-/// What `peer` gets of `pool`.
+/// Returns the address that `peer` would get from `pool`.
 fn free(state: &State, pool: Network, peer: &str, busy: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
     let networks = std::iter::once(pool);
     state.leases().free_address(networks, &Identity::parse(peer), None, SEG, busy)
 }
 
-fn nobody(_: IpAddr) -> bool {
+fn never_busy(_: IpAddr) -> bool {
     false
 }
 
-fn end(world: &mut World, spi: Spi) {
-    let command = world.sa(spi, vec![Step::Remove { why: Why::PeerDeleted }]);
-    world.done(command);
+fn delete_sa(world: &mut World, spi: Spi) {
+    let command = world.sa(spi, vec![Step::Remove { why: CloseReason::PeerDeleted }]);
+    world.apply_ok(command);
 }
 
 #[test]
@@ -33,9 +33,9 @@ fn an_address_belongs_to_one_client_at_a_time() {
         let other = spi(SEG, 2);
         let steps = vec![Step::Establish(Box::new(record(other, "bob", &[address])))];
         let command = world.sa(other, steps);
-        assert_eq!(world.refused(command), Refusal::Record(R::AddressTaken));
+        assert_eq!(world.apply_err(command), Refusal::Record(R::AddressTaken));
     }
-    end(&mut world, spi(SEG, 1));
+    delete_sa(&mut world, spi(SEG, 1));
     world.establish(spi(SEG, 2), child_spi(SEG, 2), "bob", &["10.99.0.1"]);
     let left = world.state.lease(ip("2001:db8::5")).expect("remembered");
     assert_eq!((left.peer.to_string(), left.holder()), ("alice".to_owned(), None));
@@ -48,7 +48,7 @@ fn a_client_gets_its_address_again() {
     let mut world = World::new();
     let pool = network("10.99.0.0/24");
     let alice = Identity::parse("alice");
-    let address = free(&world.state, pool, "alice", &nobody).expect("a pool full of them");
+    let address = free(&world.state, pool, "alice", &never_busy).expect("the pool has free addresses");
     assert!(pool.contains(address));
     let text = address.to_string();
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &[&text]);
@@ -56,22 +56,23 @@ fn a_client_gets_its_address_again() {
     assert_eq!(world.state.lease_for(&alice, &network("10.98.0.0/24")), None);
 
     // While it is held, a second SA of the same peer gets another one.
-    let second = free(&world.state, pool, "alice", &nobody).expect("another");
+    let second = free(&world.state, pool, "alice", &never_busy).expect("another");
     assert_ne!(second, address);
-    end(&mut world, spi(SEG, 1));
-    assert_eq!(free(&world.state, pool, "alice", &nobody), Some(address));
+    delete_sa(&mut world, spi(SEG, 1));
+    assert_eq!(free(&world.state, pool, "alice", &never_busy), Some(address));
     assert_ne!(free(&world.state, pool, "alice", &|busy| busy == address), Some(address));
-    assert_ne!(free(&world.state, pool, "bob", &nobody), Some(address));
+    assert_ne!(free(&world.state, pool, "bob", &never_busy), Some(address));
 }
 
-/// One user, and all devices at once at many nodes: hardly two are offered the same address, new or known.
+/// Many devices of one user that connect at different nodes at once are rarely offered the same address, new or reused.
 #[test]
-fn devices_of_one_user_do_not_meet() {
+fn concurrent_devices_of_one_user_rarely_collide() {
     let mut world = World::new();
     let pool = network("10.99.0.0/16");
     let offered = |state: &State| {
         let alice = Identity::parse("alice");
-        let offer = |n| state.leases().free_address(std::iter::once(pool), &alice, None, Segment(n), &nobody);
+        let offer =
+            |n| state.leases().free_address(std::iter::once(pool), &alice, None, Segment(n), &never_busy);
         (0..16).filter_map(offer).collect::<std::collections::BTreeSet<_>>()
     };
     let new = offered(&world.state);
@@ -79,56 +80,66 @@ fn devices_of_one_user_do_not_meet() {
     for (n, address) in (1..).zip(&new) {
         world.establish(spi(SEG, n), child_spi(SEG, n as u32), "alice", &[&address.to_string()]);
     }
-    (2..=new.len() as u64).for_each(|n| end(&mut world, spi(SEG, n)));
+    (2..=new.len() as u64).for_each(|n| delete_sa(&mut world, spi(SEG, n)));
     let known = offered(&world.state);
     assert!(known.len() >= 14 && known.is_subset(&new), "{known:?}");
-    end(&mut world, spi(SEG, 1));
-    assert_eq!(offered(&world.state).len(), 1, "who has none gets the last one again, at any node");
+    delete_sa(&mut world, spi(SEG, 1));
+    assert_eq!(offered(&world.state).len(), 1, "a peer without a lease gets its last address at any node");
 }
 
 #[test]
-fn a_small_pool_is_used_up_and_the_longest_released_goes_first() {
+fn exhausted_pool_reuses_oldest_released_address() {
     let mut world = World::new();
     let pool = network("10.99.0.0/29");
     let peers = ["p1", "p2", "p3", "p4", "p5", "p6"];
     let mut given = Vec::new();
     for (n, peer) in (1..).zip(peers) {
-        let address = free(&world.state, pool, peer, &nobody).expect(peer);
+        let address = free(&world.state, pool, peer, &never_busy).expect(peer);
         world.establish(spi(SEG, n), child_spi(SEG, n as u32), peer, &[&address.to_string()]);
         given.push(address);
     }
     let mut sorted = given.clone();
     sorted.sort_unstable();
     let all: Vec<IpAddr> = (1..=6).map(|n| IpAddr::from([10, 99, 0, n])).collect();
-    assert_eq!(sorted, all, "neither the network's address nor the broadcast");
-    assert_eq!(free(&world.state, pool, "p7", &nobody), None);
-    end(&mut world, spi(SEG, 4));
-    end(&mut world, spi(SEG, 2));
-    assert_eq!(free(&world.state, pool, "p7", &nobody), Some(given[3]));
-    assert_eq!(free(&world.state, pool, "p2", &nobody), Some(given[1]));
+    assert_eq!(sorted, all, "excludes the network and broadcast addresses");
+    assert_eq!(free(&world.state, pool, "p7", &never_busy), None);
+    delete_sa(&mut world, spi(SEG, 4));
+    delete_sa(&mut world, spi(SEG, 2));
+    assert_eq!(free(&world.state, pool, "p7", &never_busy), Some(given[3]));
+    assert_eq!(free(&world.state, pool, "p2", &never_busy), Some(given[1]));
     assert_eq!(free(&world.state, pool, "p7", &|ip| ip == given[3]), Some(given[1]));
 }
 
 #[test]
-fn a_pool_of_several_networks_and_a_wish() {
+fn multi_network_pool_honours_requested_address() {
     let mut world = World::new();
     let networks = || ["10.99.0.8/31", "10.98.0.0/31"].map(network).into_iter();
-    let find = |world: &World, peer: &str, wish: Option<&str>| {
-        world.state.leases().free_address(networks(), &Identity::parse(peer), wish.map(ip), SEG, &nobody)
+    let find = |world: &World, peer: &str, requested: Option<&str>| {
+        world.state.leases().free_address(
+            networks(),
+            &Identity::parse(peer),
+            requested.map(ip),
+            SEG,
+            &never_busy,
+        )
     };
     assert_eq!(find(&world, "alice", Some("10.98.0.1")), Some(ip("10.98.0.1")));
-    assert_ne!(find(&world, "alice", Some("10.97.0.1")), Some(ip("10.97.0.1")), "not of the pool");
+    assert_ne!(find(&world, "alice", Some("10.97.0.1")), Some(ip("10.97.0.1")), "outside the pool");
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &["10.98.0.1"]);
     assert_ne!(find(&world, "bob", Some("10.98.0.1")), Some(ip("10.98.0.1")), "held");
     world.establish(spi(SEG, 2), child_spi(SEG, 2), "bob", &["10.99.0.8"]);
     world.establish(spi(SEG, 3), child_spi(SEG, 3), "carol", &["10.99.0.9"]);
     assert_eq!(find(&world, "dave", None), Some(ip("10.98.0.0")), "the next network");
-    end(&mut world, spi(SEG, 1));
-    assert_eq!(find(&world, "alice", Some("10.98.0.0")), Some(ip("10.98.0.1")), "its own comes first");
+    delete_sa(&mut world, spi(SEG, 1));
+    assert_eq!(
+        find(&world, "alice", Some("10.98.0.0")),
+        Some(ip("10.98.0.1")),
+        "the previous address is preferred"
+    );
 }
 
 #[test]
-fn what_a_pool_has() {
+fn pool_excludes_reserved_addresses() {
     let state = State::default();
     for (pool, addresses) in [
         ("10.0.0.7/32", vec!["10.0.0.7"]),
@@ -149,13 +160,13 @@ fn what_a_pool_has() {
         assert_eq!(texts, addresses, "{pool}");
     }
     for wide in ["0.0.0.0/0", "::/0", "fd00::/64"] {
-        let address = free(&state, network(wide), "alice", &nobody).expect(wide);
+        let address = free(&state, network(wide), "alice", &never_busy).expect(wide);
         assert!(network(wide).contains(address));
     }
 }
 
 #[test]
-fn only_so_many_are_remembered() {
+fn released_addresses_are_bounded() {
     let mut leases = Leases::default();
     let peer = Identity::parse("alice");
     let address = |n: u32| IpAddr::from(std::net::Ipv4Addr::from(0x0a00_0000 + n));

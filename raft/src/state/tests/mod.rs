@@ -1,4 +1,4 @@
-//! A world in which each command is applied twice and checked all round.
+//! Test fixture that applies each command to two replicas and checks all invariants.
 
 mod golden;
 mod leases;
@@ -30,36 +30,36 @@ const RUN_A: Incarnation = Incarnation(0xa1);
 const RUN_B: Incarnation = Incarnation(0xb1);
 const RUN_C: Incarnation = Incarnation(0xc1);
 const SEG: Segment = Segment(7);
-/// A token that everybody may use.
+/// A token with unlimited uses.
 const OPEN: TokenUse = TokenUse { id: TokenId(1), proof: TokenProof([1; 32]) };
 
-/// Two replicas: `twin` gets each command through its octets. They must never differ.
+/// Two replicas that must never differ. `twin` receives each command through its encoding.
 #[derive(Default)]
 struct World {
     state: State,
     twin: State,
     index: u64,
-    /// All commands so far, as `entry::apply` reads them.
+    /// All commands so far, in the input format of `entry::apply`.
     log: Vec<u8>,
 }
 
 impl World {
-    /// One node that runs and owns all segments in epoch 1.
+    /// Creates a cluster with one running node that owns all segments in epoch 1.
     fn new() -> World {
         let mut world = World { index: 1, ..World::default() };
-        world.done(create());
-        world.done(token(OPEN, Suffrage::Voter, u32::MAX, u64::MAX));
-        world.done(start_after(NONE, A, RUN_A));
+        world.apply_ok(create());
+        world.apply_ok(token(OPEN, Suffrage::Voter, u32::MAX, u64::MAX));
+        world.apply_ok(start_after(NONE, A, RUN_A));
         let segments = Segment::all().map(|segment| (segment, Epoch(0))).collect();
-        world.done(assign(segments, A, RUN_A));
+        world.apply_ok(assign(segments, A, RUN_A));
         world
     }
 
-    /// The same with a second node that runs and owns nothing. Returns its id.
+    /// Like `new`, with a second running node that owns nothing. Also returns its id.
     fn with_b() -> (World, NodeId) {
         let mut world = World::new();
-        let Effect::Joined(b) = world.done(add("b")) else { panic!("it joined") };
-        world.done(start_after(NONE, b, RUN_B));
+        let Effect::Joined(b) = world.apply_ok(add("b")) else { panic!("expected Joined") };
+        world.apply_ok(start_after(NONE, b, RUN_B));
         (world, b)
     }
 
@@ -67,10 +67,10 @@ impl World {
         self.index += 1;
         let before = self.state.digest();
         let outcome = self.state.apply(self.index, &command);
-        let octets = command.encode();
-        self.log.extend_from_slice(&(octets.len() as u16).to_be_bytes());
-        self.log.extend_from_slice(&octets);
-        let decoded = Command::decode(&octets).expect("what we encode we decode");
+        let bytes = command.encode();
+        self.log.extend_from_slice(&(bytes.len() as u16).to_be_bytes());
+        self.log.extend_from_slice(&bytes);
+        let decoded = Command::decode(&bytes).expect("an encoded command decodes");
         assert_eq!(decoded, command);
         assert_eq!(self.twin.apply(self.index, &decoded), outcome, "replicas agree on the outcome");
         let digest = self.state.digest();
@@ -88,19 +88,19 @@ impl World {
         outcome
     }
 
-    fn done(&mut self, command: Command) -> Effect {
+    fn apply_ok(&mut self, command: Command) -> Effect {
         let outcome = self.apply(command);
         outcome.result.unwrap_or_else(|refusal| panic!("refused: {refusal}"))
     }
 
-    fn refused(&mut self, command: Command) -> Refusal {
+    fn apply_err(&mut self, command: Command) -> Refusal {
         match self.apply(command.clone()).result {
             Err(refusal) => refusal,
-            Ok(effect) => panic!("{command:?} was not refused but {effect:?}"),
+            Ok(effect) => panic!("{command:?} was accepted with {effect:?}"),
         }
     }
 
-    /// A process of `node` starts, whatever ran before.
+    /// Returns a command that starts a process of `node`, replacing the current one.
     fn start(&self, node: NodeId, incarnation: Incarnation) -> Command {
         let before = self.state.members().get(node).map_or(NONE, |member| member.incarnation);
         start_after(before, node, incarnation)
@@ -112,7 +112,7 @@ impl World {
         Guard { segment, epoch: grant.epoch, incarnation }
     }
 
-    /// A change to `spi` in the name of its owner, on the record as it is.
+    /// Returns a change to the current revision of `spi`, guarded by its current owner.
     fn change(&self, spi: Spi, steps: Vec<Step>) -> Change {
         let revision = self.state.record(spi).map_or(Revision(0), |record| record.revision);
         Change { guard: self.guard(spi.segment()), spi, revision, at: Millis(1_000), steps }
@@ -122,12 +122,12 @@ impl World {
         Command::Sa(self.change(spi, steps))
     }
 
-    /// An IKE SA of `peer` with these inner addresses and one child.
+    /// Establishes an IKE SA of `peer` with these inner addresses and one Child SA.
     fn establish(&mut self, spi: Spi, child: ChildSpi, peer: &str, addresses: &[&str]) {
         let mut record = record(spi, peer, addresses);
         record.children = vec![a_child(child)];
         let command = self.sa(spi, vec![Step::Establish(Box::new(record))]);
-        self.done(command);
+        self.apply_ok(command);
     }
 }
 
@@ -136,15 +136,20 @@ fn create() -> Command {
         name: "bridge".into(),
         id: ClusterId([3; 16]),
         founder: A,
-        founder_as: new_member("a"),
+        founder_member: new_member("a"),
         founder_key: key("a"),
-        authority: Authority { certificate: vec![0x30; 40], key: secret(9) },
+        ca: Ca { certificate: vec![0x30; 40], key: secret(9) },
         at: Millis(1),
     })
 }
 
 fn new_member(name: &str) -> NewMember {
-    NewMember { name: name.into(), address: "198.18.0.11:7400".into(), software: "0.1.0".into(), speaks: 1 }
+    NewMember {
+        name: name.into(),
+        address: "198.18.0.11:7400".into(),
+        software: "0.1.0".into(),
+        max_version: 1,
+    }
 }
 
 fn add(name: &str) -> Command {
@@ -155,7 +160,7 @@ fn add_with(name: &str, token: TokenUse) -> AddMember {
     AddMember { member: new_member(name), key: key(name), token, replaces: None, at: Millis(2) }
 }
 
-/// The key of the node of that name; with another octet behind it, another one.
+/// Returns a key hash derived from `name`.
 fn key(name: &str) -> KeyHash {
     KeyHash(crypto::hash::sha256(&[name.as_bytes()]))
 }
@@ -166,8 +171,8 @@ fn token(it: TokenUse, role: Suffrage, uses: u32, expires_at: u64) -> Command {
 }
 
 fn start_after(expected: Incarnation, node: NodeId, incarnation: Incarnation) -> Command {
-    let NewMember { address, software, speaks, .. } = new_member("");
-    let start = Start { incarnation, address, software, speaks, at: Millis(3) };
+    let NewMember { address, software, max_version, .. } = new_member("");
+    let start = ProcessStart { incarnation, address, software, max_version, at: Millis(3) };
     Command::Incarnate { node, expected, start }
 }
 
@@ -200,10 +205,10 @@ fn rotate(expected_version: u32, octet: u8) -> Command {
 }
 
 fn reserve(guard: Guard, ike: Spi, child: ChildSpi, count: u64) -> Command {
-    Command::Reserve(Reserve { guard, children: vec![Wanted { ike, child, count, upto: EspSeq(0) }] })
+    Command::Reserve(Reserve { guard, children: vec![BlockRequest { ike, child, count, upto: EspSeq(0) }] })
 }
 
-/// The n-th IKE SPI of a segment.
+/// Returns the n-th IKE SPI of a segment.
 fn spi(segment: Segment, n: u64) -> Spi {
     Spi((u64::from(segment.0) << 56) | n)
 }
@@ -222,7 +227,7 @@ fn secret(octet: u8) -> Secret {
 
 fn record(spi: Spi, peer: &str, addresses: &[&str]) -> IkeRecord {
     let at = |text: &str| text.parse::<SocketAddr>().expect("a socket address");
-    let protection = Protection::new(Cipher::AesGcm128, None).expect("an AEAD needs no more");
+    let protection = Protection::new(Cipher::AesGcm128, None).expect("an AEAD needs no integrity algorithm");
     IkeRecord {
         spi,
         peer_spi: Spi(0x1122_3344_5566_7788),
@@ -266,7 +271,7 @@ fn record(spi: Spi, peer: &str, addresses: &[&str]) -> IkeRecord {
 }
 
 fn a_child(spi_in: ChildSpi) -> ChildRecord {
-    let protection = Protection::new(Cipher::AesGcm128, None).expect("an AEAD needs no more");
+    let protection = Protection::new(Cipher::AesGcm128, None).expect("an AEAD needs no integrity algorithm");
     ChildRecord {
         name: "net".into(),
         spi_in,

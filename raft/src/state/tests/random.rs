@@ -1,35 +1,35 @@
-//! Random histories: whatever is proposed, replicas agree, invariants hold, and numbers are granted once.
+//! Random histories: for any commands, replicas agree, invariants hold, and each sequence number is granted once.
 //!
-//! A history is a list of small numbers; each is read as one command in the light of the state it meets, right in
-//! most cases and stale, foreign or absurd in the rest. The world checks every step on two replicas.
+//! A history is a list of small numbers, each interpreted as a command for the current state. Most commands are valid;
+//! the rest are stale, from the wrong owner, or malformed. `World` checks every step on two replicas.
 
 use std::collections::BTreeMap;
 
-use ipsec::record::{Claimed, Outstanding, Purpose, Why};
+use ipsec::record::{Claimed, CloseReason, Outstanding, Purpose};
 use proptest::prelude::*;
 
 use super::*;
 
-/// What to do, to which SA, with which of a few variants.
+/// Selectors for the action, the target SA and the variant.
 type Pick = (u8, u8, u8);
 
 const SEGMENTS: [Segment; 3] = [Segment(0), SEG, Segment(255)];
 
-/// A world, and every number that was ever granted.
+/// A `World` and every sequence number that was ever granted.
 struct History {
     world: World,
     nodes: Vec<NodeId>,
     next_run: u64,
     next_spi: u32,
-    /// Of each child: the highest number granted, with each epoch's range as it grew.
+    /// The range granted to each Child SA in each epoch.
     granted: BTreeMap<ChildSpi, BTreeMap<Epoch, (u64, u64)>>,
-    /// Of each child with `replay = "strict"`: the highest number that each epoch may accept.
+    /// For each Child SA with `replay = "strict"`, the highest number that each epoch may accept.
     claimed: BTreeMap<ChildSpi, BTreeMap<Epoch, EspSeq>>,
-    /// SPIs of IKE SAs that have ended.
+    /// SPIs of deleted IKE SAs.
     ended: Vec<Spi>,
 }
 
-/// Every other child takes nothing in twice.
+/// Returns a Child SA that has strict replay protection if its SPI is even.
 fn maybe_strict(spi_in: ChildSpi) -> ChildRecord {
     let claimed = spi_in.0.is_multiple_of(2).then_some(Claimed::FIRST);
     ChildRecord { claimed, ..a_child(spi_in) }
@@ -49,21 +49,21 @@ impl History {
         }
     }
 
-    fn step(&mut self, (what, which, how): Pick) {
-        let command = self.command(what, which, how);
+    fn step(&mut self, (action, target, variant): Pick) {
+        let command = self.command(action, target, variant);
         let alive: Vec<Spi> = self.world.state.records().map(|record| record.spi).collect();
         self.world.apply(command);
         let gone = |spi: &Spi| self.world.state.record(*spi).is_none();
         self.ended.extend(alive.into_iter().filter(gone));
         for spi in &self.ended {
-            assert!(self.world.state.record(*spi).is_none(), "what has ended stays so (I5)");
+            assert!(self.world.state.record(*spi).is_none(), "a deleted SA stays deleted (I5)");
         }
-        self.note_blocks();
-        self.note_claims();
+        self.check_blocks();
+        self.check_claims();
     }
 
-    /// Blocks of one child never overlap between epochs, and grow only at their end (I1, I2).
-    fn note_blocks(&mut self) {
+    /// Checks that the blocks of a Child SA never overlap between epochs and grow only at their end (I1, I2).
+    fn check_blocks(&mut self) {
         for child in self.world.state.records().flat_map(|record| &record.children) {
             if child.block.first > child.block.last {
                 continue;
@@ -74,128 +74,129 @@ impl History {
                 assert!(block.0 > last, "an epoch never gets numbers of an older one");
             }
             let later = epochs.range(child.block.epoch..).map(|(epoch, _)| *epoch).next_back();
-            assert!(later.is_none_or(|epoch| epoch == child.block.epoch), "epochs never fall");
+            assert!(later.is_none_or(|epoch| epoch == child.block.epoch), "epochs never decrease");
             let noted = epochs.entry(child.block.epoch).or_insert(block);
             assert!(noted.0 == block.0 && noted.1 <= block.1, "a block only grows");
             *noted = block;
         }
     }
 
-    /// What one epoch may accept, no other one ever may (I7).
-    fn note_claims(&mut self) {
+    /// Checks that no two epochs may accept the same sequence number (I7).
+    fn check_claims(&mut self) {
         for child in self.world.state.records().flat_map(|record| &record.children) {
             let Some(Claimed { floor, ceiling }) = child.claimed else { continue };
             let epochs = self.claimed.entry(child.spi_in).or_default();
             if let Some((_, &older)) = epochs.range(..child.block.epoch).next_back() {
-                assert!(floor >= older, "an epoch begins above what an older one could accept");
+                assert!(floor >= older, "an epoch starts above the numbers that an older one could accept");
             }
             let noted = epochs.entry(child.block.epoch).or_insert(ceiling);
-            assert!(ceiling >= *noted, "a claim never falls");
+            assert!(ceiling >= *noted, "a claim never decreases");
             *noted = ceiling;
         }
     }
 
-    fn command(&mut self, what: u8, which: u8, how: u8) -> Command {
-        let segment = SEGMENTS[usize::from(which) % SEGMENTS.len()];
-        let node = self.nodes[usize::from(which) % self.nodes.len()];
+    fn command(&mut self, action: u8, target: u8, variant: u8) -> Command {
+        let segment = SEGMENTS[usize::from(target) % SEGMENTS.len()];
+        let node = self.nodes[usize::from(target) % self.nodes.len()];
         let records: Vec<Spi> = self.world.state.records().map(|record| record.spi).collect();
-        let chosen = records.get(usize::from(which) % records.len().max(1)).copied();
-        match (what % 22, chosen) {
+        let chosen = records.get(usize::from(target) % records.len().max(1)).copied();
+        match (action % 22, chosen) {
             (0, _) => {
-                let run = self.fresh_run(how);
+                let run = self.fresh_run(variant);
                 self.world.start(node, run)
             }
-            (1 | 2, _) => self.assign(segment, node, how),
+            (1 | 2, _) => self.assign(segment, node, variant),
             (3, _) => {
                 let segments = vec![(segment, self.world.state.segment(segment).epoch)];
-                Command::SetStandby(SetStandby { segments, standby: (how > 16).then_some(node) })
+                Command::SetStandby(SetStandby { segments, standby: (variant > 16).then_some(node) })
             }
-            (4, _) if how < 64 => Command::RemoveMember { node },
-            (4, _) => self.join(node, how),
+            (4, _) if variant < 64 => Command::RemoveMember { node },
+            (4, _) => self.join(node, variant),
             (5, _) => {
                 let revision = self.world.state.configuration().map_or(0, |it| it.revision);
-                configure(revision + u64::from(how < 32), "version = 1")
+                configure(revision + u64::from(variant < 32), "version = 1")
             }
-            (6, _) => rotate(self.world.state.cookies().version, how),
-            (7, _) if how < 96 => Command::SetClusterVersion(how.into()),
-            (7, _) if how < 176 => {
+            (6, _) => rotate(self.world.state.cookies().version, variant),
+            (7, _) if variant < 96 => Command::SetClusterVersion(variant.into()),
+            (7, _) if variant < 176 => {
                 let all = [Draining::No, Draining::UntilStart, Draining::UntilUndrain];
-                Command::SetDraining { node, draining: all[usize::from(how) % 3] }
+                Command::SetDraining { node, draining: all[usize::from(variant) % 3] }
             }
             (7, _) => {
-                let standing = self.world.state.members().get(node).map_or(0, |member| member.standing);
-                Command::Pardon(Pardon { node, standing: standing + u64::from(how < 192) })
+                let standing =
+                    self.world.state.members().get(node).map_or(0, |member| member.fence_generation);
+                Command::Unfence(Unfence { node, fence_generation: standing + u64::from(variant < 192) })
             }
             (20, _) => {
-                let suffrage = if how < 128 { Suffrage::Learner } else { Suffrage::Voter };
+                let suffrage = if variant < 128 { Suffrage::Learner } else { Suffrage::Voter };
                 Command::SetSuffrage { node, suffrage }
             }
             (21, _) => {
-                let it = TokenUse { id: TokenId((how % 4).into()), proof: TokenProof([how % 8; 32]) };
-                token(it, Suffrage::Learner, u32::from(which % 3), (how / 16).into())
+                let it = TokenUse { id: TokenId((variant % 4).into()), proof: TokenProof([variant % 8; 32]) };
+                token(it, Suffrage::Learner, u32::from(target % 3), (variant / 16).into())
             }
-            (8..=11, _) | (_, None) => self.establish(segment, which, how),
-            (12, Some(spi)) => self.sa(spi, how, vec![Step::Remove { why: Why::PeerDeleted }]),
+            (8..=11, _) | (_, None) => self.establish(segment, target, variant),
+            (12, Some(spi)) => self.sa(spi, variant, vec![Step::Remove { why: CloseReason::PeerDeleted }]),
             (13, Some(spi)) => {
-                let child = maybe_strict(self.fresh_child(spi.segment(), how));
-                self.sa(spi, how, vec![Step::AddChild(Box::new(child))])
+                let child = maybe_strict(self.fresh_child(spi.segment(), variant));
+                self.sa(spi, variant, vec![Step::AddChild(Box::new(child))])
             }
             (14, Some(spi)) => {
                 let record = self.world.state.record(spi).expect("chosen");
                 let spi_in = record.children.first().map_or(ChildSpi(300), |child| child.spi_in);
-                self.sa(spi, how, vec![Step::RemoveChild { spi_in, why: Why::Rekeyed }])
+                self.sa(spi, variant, vec![Step::RemoveChild { spi_in, why: CloseReason::Rekeyed }])
             }
             (15, Some(spi)) => {
-                let heir = self.fresh_spi(spi.segment());
-                let mut record = record(heir, "p", &[]);
+                let new_spi = self.fresh_spi(spi.segment());
+                let mut record = record(new_spi, "p", &[]);
                 record.peer_id = self.world.state.record(spi).expect("chosen").peer_id.clone();
-                self.sa(spi, how, vec![Step::AddIke(Box::new(record)), Step::Inherit { by: heir }])
+                self.sa(spi, variant, vec![Step::AddIke(Box::new(record)), Step::Inherit { by: new_spi }])
             }
             (16, Some(spi)) => {
                 let record = self.world.state.record(spi).expect("chosen");
                 let message_id = record.next_request;
-                let ours = Outstanding { message_id, octets: vec![how], purpose: Purpose::Liveness };
-                let expected = MessageId(record.expected.0 + u32::from(how < 16));
+                let ours = Outstanding { message_id, octets: vec![variant], purpose: Purpose::Liveness };
+                let expected = MessageId(record.expected.0 + u32::from(variant < 16));
                 let steps = vec![
-                    Step::Answered { message_id: expected, octets: vec![how; 40] },
-                    Step::Asked(Box::new(ours)),
+                    Step::Responded { message_id: expected, octets: vec![variant; 40] },
+                    Step::Requested(Box::new(ours)),
                 ];
-                self.sa(spi, how, steps)
+                self.sa(spi, variant, steps)
             }
-            (_, Some(spi)) => self.reserve(spi, how),
+            (_, Some(spi)) => self.reserve(spi, variant),
         }
     }
 
-    /// A newcomer, one that takes the place of `node`, or one that has asked before.
-    fn join(&mut self, node: NodeId, how: u8) -> Command {
+    /// Returns a join of a new node, a replacement of `node`, or a repeated join.
+    fn join(&mut self, node: NodeId, variant: u8) -> Command {
         let fresh = format!("n{}", self.world.index);
         let named = self.world.state.members().get(node).map(|member| member.name.clone());
-        let (name, replaces) = match how % 4 {
+        let (name, replaces) = match variant % 4 {
             0 => (named.unwrap_or(fresh), Some(node)),
             1 => (named.unwrap_or(fresh), None),
             _ => (fresh, None),
         };
-        let foreign = TokenUse { id: TokenId((how % 4).into()), proof: TokenProof([how % 8; 32]) };
-        let token = if how > 200 { foreign } else { OPEN };
+        let foreign = TokenUse { id: TokenId((variant % 4).into()), proof: TokenProof([variant % 8; 32]) };
+        let token = if variant > 200 { foreign } else { OPEN };
         let key =
-            if how.is_multiple_of(8) { key(&format!("{name} {}", self.world.index)) } else { key(&name) };
+            if variant.is_multiple_of(8) { key(&format!("{name} {}", self.world.index)) } else { key(&name) };
         self.nodes.push(NodeId(self.world.index + 1));
         Command::AddMember(AddMember {
             key,
             replaces,
-            at: Millis((how / 32).into()),
+            at: Millis((variant / 32).into()),
             ..add_with(&name, token)
         })
     }
 
-    fn assign(&self, segment: Segment, node: NodeId, how: u8) -> Command {
+    fn assign(&self, segment: Segment, node: NodeId, variant: u8) -> Command {
         let running = self.world.state.members().get(node).map_or(RUN_B, |member| member.incarnation);
         let segments = SEGMENTS
             .into_iter()
-            .filter(|&it| how > 128 || it == segment)
-            .map(|it| (it, Epoch(self.world.state.segment(it).epoch.0 + u32::from(how < 16))))
+            .filter(|&it| variant > 128 || it == segment)
+            .map(|it| (it, Epoch(self.world.state.segment(it).epoch.0 + u32::from(variant < 16))))
             .collect();
-        let standby = self.nodes.get(usize::from(how) % 3).copied();
+        let standby = self.nodes.get(usize::from(variant) % 3).copied();
         let cause = Cause::NodeSilent;
         Command::Assign(Assign {
             segments,
@@ -208,41 +209,41 @@ impl History {
         })
     }
 
-    fn establish(&mut self, segment: Segment, which: u8, how: u8) -> Command {
+    fn establish(&mut self, segment: Segment, target: u8, variant: u8) -> Command {
         let spi = self.fresh_spi(segment);
-        let address = format!("10.99.0.{}", which % 8);
+        let address = format!("10.99.0.{}", target % 8);
         let mut steps = Vec::new();
-        if how > 100
+        if variant > 100
             && let Some(holder) = self.world.state.leases().holder(ip(&address))
         {
-            steps.push(Step::Supersede { spi: holder, silently: how > 200 });
+            steps.push(Step::Supersede { spi: holder, silently: variant > 200 });
         }
-        let mut record = record(spi, &format!("peer{}", which % 8), &[&address]);
-        record.children = vec![maybe_strict(self.fresh_child(segment, how))];
+        let mut record = record(spi, &format!("peer{}", target % 8), &[&address]);
+        record.children = vec![maybe_strict(self.fresh_child(segment, variant))];
         steps.push(Step::Establish(Box::new(record)));
-        self.sa(spi, how, steps)
+        self.sa(spi, variant, steps)
     }
 
-    fn reserve(&self, spi: Spi, how: u8) -> Command {
+    fn reserve(&self, spi: Spi, variant: u8) -> Command {
         let record = self.world.state.record(spi).expect("chosen");
-        let count = if how > 250 { u64::MAX } else { u64::from(how) * 1_000_000 };
+        let count = if variant > 250 { u64::MAX } else { u64::from(variant) * 1_000_000 };
         let wanted =
-            |child: &ChildRecord| Wanted { ike: spi, child: child.spi_in, count, upto: EspSeq(count) };
+            |child: &ChildRecord| BlockRequest { ike: spi, child: child.spi_in, count, upto: EspSeq(count) };
         let children = record.children.iter().map(wanted).collect();
-        Command::Reserve(Reserve { guard: self.some_guard(spi.segment(), how), children })
+        Command::Reserve(Reserve { guard: self.some_guard(spi.segment(), variant), children })
     }
 
-    fn sa(&self, spi: Spi, how: u8, steps: Vec<Step>) -> Command {
+    fn sa(&self, spi: Spi, variant: u8, steps: Vec<Step>) -> Command {
         let revision = self.world.state.record(spi).map_or(Revision(0), |record| record.revision);
-        let revision = Revision(revision.0 + u64::from(how % 16 == 1));
-        let guard = self.some_guard(spi.segment(), how);
+        let revision = Revision(revision.0 + u64::from(variant % 16 == 1));
+        let guard = self.some_guard(spi.segment(), variant);
         Command::Sa(Change { guard, spi, revision, at: Millis(9), steps })
     }
 
-    /// The right one, as a rule.
-    fn some_guard(&self, segment: Segment, how: u8) -> Guard {
+    /// Returns a guard that is usually valid.
+    fn some_guard(&self, segment: Segment, variant: u8) -> Guard {
         let mut guard = self.world.guard(segment);
-        match how % 32 {
+        match variant % 32 {
             2 => guard.epoch.0 -= 1,
             3 => guard.incarnation = RUN_B,
             4 => guard.segment.0 ^= 1,
@@ -251,9 +252,9 @@ impl History {
         guard
     }
 
-    fn fresh_run(&mut self, how: u8) -> Incarnation {
+    fn fresh_run(&mut self, variant: u8) -> Incarnation {
         self.next_run += 1;
-        if how < 8 { RUN_A } else { Incarnation(self.next_run) }
+        if variant < 8 { RUN_A } else { Incarnation(self.next_run) }
     }
 
     fn fresh_spi(&mut self, segment: Segment) -> Spi {
@@ -261,12 +262,12 @@ impl History {
         spi(segment, self.next_spi.into())
     }
 
-    /// Now and then one that is in use.
-    fn fresh_child(&mut self, segment: Segment, how: u8) -> ChildSpi {
+    /// Returns an unused SPI, or occasionally one that is in use.
+    fn fresh_child(&mut self, segment: Segment, variant: u8) -> ChildSpi {
         self.next_spi += 1;
         let used = self.world.state.records_of(segment).flat_map(|record| &record.children).next();
         match used {
-            Some(child) if how % 16 == 5 => child.spi_in,
+            Some(child) if variant % 16 == 5 => child.spi_in,
             _ => child_spi(segment, self.next_spi),
         }
     }
@@ -287,7 +288,7 @@ proptest! {
         let mut again = State::decode_snapshot(&mut octets.as_slice()).unwrap();
         prop_assert_eq!(again.digest(), state.digest());
         prop_assert_eq!(again.applied(), state.applied());
-        // The restored replica goes on like the others.
+        // The restored replica behaves like the others.
         let index = state.applied() + 1;
         let mut original = state.clone();
         for (n, command) in [start_after(RUN_A, A, Incarnation(0xffff)), configure(0, "x"), rotate(0, 1)].iter().enumerate() {
@@ -297,7 +298,7 @@ proptest! {
         prop_assert_eq!(again.digest(), original.digest());
     }
 
-    /// No octets make a decoder panic, and none pass that we would not write.
+    /// No input makes a decoder panic, and only canonical encodings are accepted.
     #[test]
     fn any_octets(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
         let mut with_format = vec![1];
@@ -312,22 +313,22 @@ proptest! {
     }
 }
 
-/// A damaged snapshot is refused: whichever octet is changed, wherever it is cut off.
+/// A snapshot is rejected wherever it is modified or truncated.
 #[test]
-fn damaged_snapshots() {
+fn corrupt_snapshots_are_rejected() {
     let mut world = World::new();
     world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &["10.99.0.1"]);
-    world.done(configure(0, "version = 1"));
-    world.done(rotate(0, 1));
+    world.apply_ok(configure(0, "version = 1"));
+    world.apply_ok(rotate(0, 1));
     let mut octets = Vec::new();
     world.state.encode_snapshot(&mut octets).unwrap();
     assert_eq!(State::decode_snapshot(&mut octets.as_slice()).unwrap().digest(), world.state.digest());
-    // The applied index stands before the digest's range; the store's checksum covers it.
+    // The digest excludes the applied index; the store's checksum covers it.
     let header = 4 + usize::from(octets[3]);
     for at in (header..octets.len()).step_by(7).chain(octets.len() - 40..octets.len()) {
         let mut damaged = octets.clone();
         damaged[at] ^= 0x41;
-        assert!(State::decode_snapshot(&mut damaged.as_slice()).is_err(), "octet {at}");
+        assert!(State::decode_snapshot(&mut damaged.as_slice()).is_err(), "byte {at}");
     }
     for len in (0..octets.len()).step_by(97).chain(octets.len() - 50..octets.len()) {
         assert!(State::decode_snapshot(&mut &octets[..len]).is_err(), "cut at {len}");
@@ -335,7 +336,7 @@ fn damaged_snapshots() {
     let records: Vec<Vec<u8>> = world.state.snapshot().collect();
     let mut decoder = SnapshotDecoder::default();
     assert!(decoder.push(&records[1]).is_err(), "the header comes first");
-    records.iter().try_for_each(|record| decoder.push(record)).expect("the whole of it");
+    records.iter().try_for_each(|record| decoder.push(record)).expect("the complete snapshot decodes");
     assert!(decoder.is_complete());
     for record in &records {
         assert!(decoder.push(record).is_err(), "nothing follows the end");

@@ -1,7 +1,7 @@
-//! Changes to IKE SAs: what crosses records.
+//! Tests of SA changes that span several records.
 
 use ipsec::record::Outstanding;
-use ipsec::record::{Purpose, Refusal as R, Reply, Why};
+use ipsec::record::{CloseReason, Purpose, Refusal as R, Reply};
 
 use super::*;
 
@@ -9,7 +9,7 @@ const ALICE: Spi = Spi(0x0700_0000_0000_0001);
 const BOB: Spi = Spi(0x0700_0000_0000_0002);
 
 fn refused(world: &mut World, command: Command) -> R {
-    match world.refused(command) {
+    match world.apply_err(command) {
         Refusal::Record(refusal) => refusal,
         other => panic!("refused for {other}"),
     }
@@ -23,8 +23,8 @@ fn establish(record: IkeRecord) -> Step {
     Step::Establish(Box::new(record))
 }
 
-/// Alice and Bob, each with a child and an address.
-fn two() -> World {
+/// Returns a world with SAs for Alice and Bob, each with a Child SA and an address.
+fn alice_and_bob() -> World {
     let mut world = World::new();
     world.establish(ALICE, child_spi(SEG, 1), "alice", &["10.99.0.1"]);
     world.establish(BOB, child_spi(SEG, 2), "bob", &["10.99.0.2"]);
@@ -32,8 +32,8 @@ fn two() -> World {
 }
 
 #[test]
-fn readers_find_what_was_established() {
-    let mut world = two();
+fn queries_find_established_sas() {
+    let mut world = alice_and_bob();
     world.establish(spi(Segment(8), 1), child_spi(Segment(8), 1), "carol", &[]);
     let state = &world.state;
     let all: Vec<Spi> = state.records().map(|record| record.spi).collect();
@@ -53,10 +53,10 @@ fn readers_find_what_was_established() {
 }
 
 #[test]
-fn a_reader_keeps_what_it_holds() {
-    let mut world = two();
+fn cloned_state_is_unaffected_by_apply() {
+    let mut world = alice_and_bob();
     let held = world.state.clone();
-    let command = world.sa(ALICE, vec![Step::Remove { why: Why::Terminated }]);
+    let command = world.sa(ALICE, vec![Step::Remove { why: CloseReason::Terminated }]);
     let outcome = world.apply(command);
     assert_eq!(outcome.touched, [Touched::Ike(ALICE)]);
     assert!(world.state.record(ALICE).is_none() && held.record(ALICE).is_some());
@@ -65,30 +65,30 @@ fn a_reader_keeps_what_it_holds() {
 
 //= test CL-20
 #[test]
-fn what_has_ended_does_not_begin_again_while_its_messages_may_be_about() {
-    let mut world = two();
-    let command = world.sa(ALICE, vec![Step::Remove { why: Why::Terminated }]);
-    world.done(command);
+fn tombstone_prevents_spi_reuse() {
+    let mut world = alice_and_bob();
+    let command = world.sa(ALICE, vec![Step::Remove { why: CloseReason::Terminated }]);
+    world.apply_ok(command);
     let again = world.sa(ALICE, vec![establish(record(ALICE, "alice", &[]))]);
     assert_eq!(refused(&mut world, again.clone()), R::SpiTaken);
-    // Nor for who knows of it by a snapshot (I5).
+    // The same holds on a node restored from a snapshot (I5).
     for state in [&mut world.state, &mut world.twin] {
-        let mut octets = Vec::new();
-        state.encode_snapshot(&mut octets).unwrap();
-        *state = State::decode_snapshot(&mut octets.as_slice()).unwrap();
+        let mut bytes = Vec::new();
+        state.encode_snapshot(&mut bytes).unwrap();
+        *state = State::decode_snapshot(&mut bytes.as_slice()).unwrap();
     }
     assert_eq!(refused(&mut world, again), R::SpiTaken);
     let other = world.sa(spi(SEG, 9), vec![establish(record(spi(SEG, 9), "alice", &[]))]);
-    world.done(other);
+    world.apply_ok(other);
 }
 
 #[test]
-fn of_two_decisions_on_one_revision_one_counts() {
-    let mut world = two();
-    let answer = |octet| Step::Answered { message_id: MessageId(2), octets: vec![octet] };
+fn only_first_change_to_a_revision_applies() {
+    let mut world = alice_and_bob();
+    let answer = |octet| Step::Responded { message_id: MessageId(2), octets: vec![octet] };
     let first = world.sa(ALICE, vec![answer(1)]);
     let second = world.sa(ALICE, vec![answer(2)]);
-    world.done(first.clone());
+    world.apply_ok(first.clone());
     assert_eq!(refused(&mut world, second), R::Stale);
     assert_eq!(refused(&mut world, first), R::Stale);
     assert_eq!(world.state.record(ALICE).unwrap().last_reply.as_ref().unwrap().octets, [1]);
@@ -96,7 +96,7 @@ fn of_two_decisions_on_one_revision_one_counts() {
 
 #[test]
 fn child_spis_are_unique_in_the_cluster() {
-    let mut world = two();
+    let mut world = alice_and_bob();
     let fresh = spi(SEG, 9);
     let with = |children: &[u32]| {
         let mut record = record(fresh, "carol", &[]);
@@ -116,11 +116,11 @@ fn child_spis_are_unique_in_the_cluster() {
         (fresh, vec![with(&[3, 3])], R::SpiTaken),
         (fresh, vec![with(&[1])], R::SpiTaken),
         (ALICE, vec![establish(record(ALICE, "alice", &[]))], R::SpiTaken),
-        // Its numbers would start again.
+        // Its sequence numbers would restart.
         (
             ALICE,
             vec![
-                Step::RemoveChild { spi_in: child_spi(SEG, 1), why: Why::Rekeyed },
+                Step::RemoveChild { spi_in: child_spi(SEG, 1), why: CloseReason::Rekeyed },
                 add_child(child_spi(SEG, 1)),
             ],
             R::SpiTaken,
@@ -133,21 +133,21 @@ fn child_spis_are_unique_in_the_cluster() {
         assert_eq!(refused(&mut world, command.clone()), refusal, "{command:?}");
     }
     let command = world.sa(fresh, vec![with(&[3, 4])]);
-    world.done(command);
+    world.apply_ok(command);
 }
 
 #[test]
-fn a_record_that_makes_no_sense_is_refused_and_not_asserted() {
+fn invalid_record_is_refused_without_panic() {
     let mut world = World::new();
     let reply = Some(Reply { message_id: MessageId(2), octets: vec![1] });
     let outstanding = Outstanding { message_id: MessageId(0), octets: vec![1], purpose: Purpose::Liveness };
-    let sound = record(ALICE, "alice", &[]);
+    let valid = record(ALICE, "alice", &[]);
     let too_many: Vec<IpAddr> = (1..=9).map(|n| IpAddr::from([10, 99, 0, n])).collect();
     for (record, refusal) in [
-        (IkeRecord { last_reply: reply, ..sound.clone() }, R::OutOfOrder),
-        (IkeRecord { outstanding: Some(outstanding), ..sound.clone() }, R::OutOfOrder),
-        (IkeRecord { inner_addresses: too_many, ..sound.clone() }, R::LimitReached),
-        (IkeRecord { inner_addresses: vec![ip("10.99.0.1"); 2], ..sound.clone() }, R::AddressTaken),
+        (IkeRecord { last_reply: reply, ..valid.clone() }, R::OutOfOrder),
+        (IkeRecord { outstanding: Some(outstanding), ..valid.clone() }, R::OutOfOrder),
+        (IkeRecord { inner_addresses: too_many, ..valid.clone() }, R::LimitReached),
+        (IkeRecord { inner_addresses: vec![ip("10.99.0.1"); 2], ..valid.clone() }, R::AddressTaken),
     ] {
         let command = world.sa(ALICE, vec![establish(record)]);
         assert_eq!(refused(&mut world, command), refusal);
@@ -157,37 +157,37 @@ fn a_record_that_makes_no_sense_is_refused_and_not_asserted() {
 //= test IK-63
 #[test]
 fn an_ike_rekey_hands_over_children_and_leases() {
-    let mut world = two();
-    let heir = spi(SEG, 5);
+    let mut world = alice_and_bob();
+    let new_ike = spi(SEG, 5);
     let guard = world.guard(SEG);
-    world.done(reserve(guard, ALICE, child_spi(SEG, 1), 100));
+    world.apply_ok(reserve(guard, ALICE, child_spi(SEG, 1), 100));
     let before = world.state.find_child(child_spi(SEG, 1)).unwrap().1.clone();
 
-    let steps = vec![Step::AddIke(Box::new(record(heir, "alice", &[]))), Step::Inherit { by: heir }];
+    let steps = vec![Step::AddIke(Box::new(record(new_ike, "alice", &[]))), Step::Inherit { by: new_ike }];
     let command = world.sa(ALICE, steps);
     let outcome = world.apply(command);
-    assert_eq!(outcome.touched, [Touched::Ike(ALICE), Touched::Ike(heir)]);
-    let (record, child) = world.state.find_child(child_spi(SEG, 1)).expect("it lives on");
-    assert_eq!((record.spi, child), (heir, &before), "same block, same numbers");
+    assert_eq!(outcome.touched, [Touched::Ike(ALICE), Touched::Ike(new_ike)]);
+    let (record, child) = world.state.find_child(child_spi(SEG, 1)).expect("the Child SA survives");
+    assert_eq!((record.spi, child), (new_ike, &before), "same block, same numbers");
     assert_eq!(record.inner_addresses, [ip("10.99.0.1")]);
-    assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(heir));
-    let old = world.state.record(ALICE).expect("it waits for its delete");
-    assert_eq!(old.phase, Phase::Replaced { successor: heir });
+    assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(new_ike));
+    let old = world.state.record(ALICE).expect("the old IKE SA awaits its Delete");
+    assert_eq!(old.phase, Phase::Replaced { successor: new_ike });
     assert!(old.children.is_empty() && old.inner_addresses.is_empty());
 
-    // The end of the old one takes nothing along.
-    let command = world.sa(ALICE, vec![Step::Remove { why: Why::Rekeyed }]);
-    world.done(command);
-    assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(heir));
+    // Deleting the old IKE SA leaves the Child SA and the lease in place.
+    let command = world.sa(ALICE, vec![Step::Remove { why: CloseReason::Rekeyed }]);
+    world.apply_ok(command);
+    assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(new_ike));
     assert!(world.state.find_child(child_spi(SEG, 1)).is_some());
 }
 
 #[test]
-fn an_heir_must_be_of_the_segment() {
-    let mut world = two();
+fn inherit_refuses_invalid_successor() {
+    let mut world = alice_and_bob();
     let elsewhere = spi(Segment(8), 1);
     let command = world.sa(elsewhere, vec![establish(record(elsewhere, "alice", &[]))]);
-    world.done(command);
+    world.apply_ok(command);
     for by in [elsewhere, BOB, ALICE, spi(SEG, 99)] {
         let command = world.sa(ALICE, vec![Step::Inherit { by }]);
         refused(&mut world, command);
@@ -195,9 +195,9 @@ fn an_heir_must_be_of_the_segment() {
 }
 
 #[test]
-fn an_older_sa_gives_way() {
+fn supersede_closes_older_sa() {
     for silently in [true, false] {
-        let mut world = two();
+        let mut world = alice_and_bob();
         let newer = spi(Segment(9), 1);
         let steps =
             vec![Step::Supersede { spi: ALICE, silently }, establish(record(newer, "alice", &["10.99.0.1"]))];
@@ -207,7 +207,7 @@ fn an_older_sa_gives_way() {
         assert_eq!(world.state.lease(ip("10.99.0.1")).and_then(Lease::holder), Some(newer));
         assert!(world.state.find_child(child_spi(SEG, 1)).is_none());
         let old = world.state.record(ALICE).map(|record| record.phase);
-        let closing = Phase::Closing { why: Why::Superseded };
+        let closing = Phase::Closing { why: CloseReason::Superseded };
         assert_eq!(old, (!silently).then_some(closing));
     }
 }

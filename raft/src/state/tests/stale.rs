@@ -1,13 +1,13 @@
-//! What a discontinuity marks as stale, and for how long.
+//! Tests of which SAs a discontinuity marks as stale, and for how long.
 
-use ipsec::record::Why;
+use ipsec::record::CloseReason;
 
 use super::*;
 
 const ALICE: Spi = Spi(0x0700_0000_0000_0001);
 const BOB: Spi = Spi(0x0700_0000_0000_0002);
 
-/// Alice is connected, and era 5 has begun.
+/// Returns a world in era 5, with Alice connected since before the discontinuity.
 fn after_discontinuity() -> World {
     let mut world = World::new();
     world.establish(ALICE, child_spi(SEG, 1), "alice", &["10.99.0.1"]);
@@ -19,8 +19,8 @@ fn after_discontinuity() -> World {
 }
 
 fn restart(world: &mut World) {
-    world.done(world.start(A, RUN_C));
-    world.done(assign(vec![(SEG, Epoch(1))], A, RUN_C));
+    world.apply_ok(world.start(A, RUN_C));
+    world.apply_ok(assign(vec![(SEG, Epoch(1))], A, RUN_C));
 }
 
 #[test]
@@ -29,15 +29,15 @@ fn inherited_child_stays_stale_until_it_is_removed() {
     restart(&mut world);
     let (old, new) = (child_spi(SEG, 1), child_spi(SEG, 2));
     let rekey = vec![Step::AddIke(Box::new(record(BOB, "alice", &[]))), Step::Inherit { by: BOB }];
-    world.done(world.sa(ALICE, rekey));
-    world.done(world.sa(BOB, vec![Step::AddChild(Box::new(a_child(new)))]));
+    world.apply_ok(world.sa(ALICE, rekey));
+    world.apply_ok(world.sa(BOB, vec![Step::AddChild(Box::new(a_child(new)))]));
     let stale = world.state.stale();
     assert!(stale.has_ike(ALICE) && stale.has_child(old) && stale.has_process(RUN_A));
     assert!(!stale.has_ike(BOB) && !stale.has_child(new) && !stale.has_process(RUN_C));
 
-    world.done(world.sa(ALICE, vec![Step::Remove { why: Why::Rekeyed }]));
+    world.apply_ok(world.sa(ALICE, vec![Step::Remove { why: CloseReason::Rekeyed }]));
     assert_eq!(world.state.stale().len(), 1);
-    world.done(world.sa(BOB, vec![Step::RemoveChild { spi_in: old, why: Why::Rekeyed }]));
+    world.apply_ok(world.sa(BOB, vec![Step::RemoveChild { spi_in: old, why: CloseReason::Rekeyed }]));
     assert!(world.state.stale().is_empty());
 }
 
@@ -53,9 +53,9 @@ fn snapshot_keeps_the_table_outside_the_digest() {
     let mut world = after_discontinuity();
     restart(&mut world);
     world.establish(BOB, child_spi(SEG, 2), "bob", &[]);
-    let mut octets = Vec::new();
-    world.state.encode_snapshot(&mut octets).expect("memory has room");
-    let read = State::decode_snapshot(&mut octets.as_slice()).expect("it was just written");
+    let mut bytes = Vec::new();
+    world.state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
+    let read = State::decode_snapshot(&mut bytes.as_slice()).expect("the snapshot decodes");
     assert_eq!(read.stale(), world.state.stale());
     assert_eq!((read.stale().era(), read.stale().len()), (5, 2));
     assert_eq!(world.state.snapshot().last(), world.twin.snapshot().last(), "the same count and digest");

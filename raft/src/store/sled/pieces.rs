@@ -1,19 +1,19 @@
-//! How the log looks inside sled: keys, frames, the hash chain.
+//! The layout of the log in sled: keys, frames and the hash chain.
 //!
 //! ```text
-//!   e | index (8) | piece (2)    frame, kind 'E'     the entry, cut into pieces below 4 KiB
+//!   e | index (8) | piece (2)    frame, kind 'E'     the entry, split into pieces below 4 KiB
 //!   m.purged  m.tail             frame, kind 'T'     log id and digest of both ends
 //!   m.vote                       frame, kind 'V'
 //!   m.committed                  frame, kind 'C'
-//!   m.owner                      frame, kind 'O'     cluster and node: a copied log is noticed
+//!   m.owner                      frame, kind 'O'     cluster and node: detects a copied log
 //!
 //!   frame     "PL" | version | kind | CRC32C (4) | body
-//!   piece 0   body = digest of the entry before (32) | length of the record (4) | first part of the record
+//!   piece 0   body = digest of the previous entry (32) | length of the record (4) | first part of the record
 //!   record    as in `store::record`
-//!   digest    SHA-256(digest before | record)
+//!   digest    SHA-256(previous digest | record)
 //! ```
 //!
-//! The checksum finds a damaged value, the chain finds one that is missing, old or in the wrong place.
+//! The checksum detects a damaged value; the chain detects a missing, stale or misplaced one.
 
 use crypto::hash::sha256;
 use prost::Message;
@@ -32,8 +32,8 @@ const MAGIC: &[u8; 2] = b"PL";
 pub const VERSION: u8 = 1;
 const FRAME_LEN: usize = 8;
 const PIECE_ZERO_LEN: usize = 32 + 4;
-/// Octets of a record in one value. sled writes what is larger than 128 KiB to files that it never syncs, and a leaf
-/// of its tree holds up to 17 values (raft-jepsen 2.2, 2.5).
+/// The number of record bytes in one value. sled writes data larger than 128 KiB to files that it never syncs, and a
+/// leaf of its tree holds up to 17 values.
 const PIECE_LEN: usize = 3_900;
 
 const _: () = assert!(PIECE_LEN + PIECE_ZERO_LEN + FRAME_LEN < 4096);
@@ -41,7 +41,7 @@ const _: () = assert!(RECORD_LEN_MAX / PIECE_LEN < u16::MAX as usize);
 
 pub type Digest = [u8; 32];
 
-/// Before the first entry of a log.
+/// The digest that precedes the first entry of a log.
 pub const GENESIS: Digest = [0; 32];
 
 /// One end of the log.
@@ -51,7 +51,7 @@ pub struct End {
     pub digest: Digest,
 }
 
-/// An entry as it is stored, and its links of the chain.
+/// A stored entry with its digest and that of its predecessor.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Linked {
     pub record: Record,
@@ -67,15 +67,15 @@ struct EndMessage {
     digest: Vec<u8>,
 }
 
-/// Behind the keys of all entries.
+/// An upper bound for all entry keys.
 pub const ENTRIES_END: [u8; 11] = [b'e' + 1; 11];
 
-/// The first key of entry `index`; also a bound for ranges.
+/// Returns the first key of entry `index`, which also serves as a range bound.
 pub fn entry_key(index: u64) -> [u8; 11] {
     piece_key(index, 0)
 }
 
-fn is_entry_key(key: &[u8]) -> Option<(u64, u16)> {
+fn parse_entry_key(key: &[u8]) -> Option<(u64, u16)> {
     let (b'e', rest) = key.split_first()? else { return None };
     let (index, piece) = rest.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*index), u16::from_be_bytes(piece.try_into().ok()?)))
@@ -101,11 +101,11 @@ pub fn frame(kind: u8, body: &[&[u8]]) -> Vec<u8> {
     value
 }
 
-/// The format of a frame that is whole, be it known here or not.
+/// Verifies a frame and returns its format version, even an unsupported one.
 pub fn format(value: &[u8]) -> Result<u8, &'static str> {
     let (head, body) = value.split_first_chunk::<FRAME_LEN>().ok_or("is too short")?;
     if &head[..2] != MAGIC {
-        return Err("is not ours");
+        return Err("has a wrong magic number");
     }
     let checksum = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
     if checksum != crc32c::crc32c_append(crc32c::crc32c(&head[2..4]), body) {
@@ -114,15 +114,15 @@ pub fn format(value: &[u8]) -> Result<u8, &'static str> {
     Ok(head[2])
 }
 
-/// The body of a frame. The error says what is wrong with it.
+/// Returns the body of a frame. The error describes the defect.
 pub fn unframe(kind: u8, value: &[u8]) -> Result<&[u8], String> {
     format(value)?;
     let (head, body) = value.split_at(FRAME_LEN);
     if head[2] != VERSION {
-        return Err(format!("has format {}, and this version knows up to {VERSION}", head[2]));
+        return Err(format!("has format {}, but this version supports only up to {VERSION}", head[2]));
     }
     if head[3] != kind {
-        return Err("is of another kind".into());
+        return Err("has the wrong kind".into());
     }
     Ok(body)
 }
@@ -135,24 +135,24 @@ impl End {
 
     pub fn decode(value: &[u8]) -> Result<End, String> {
         let message = EndMessage::decode(unframe(b'T', value)?).map_err(|error| error.to_string())?;
-        let digest = message.digest.try_into().map_err(|_| "has a digest of another length")?;
+        let digest = message.digest.try_into().map_err(|_| "has a digest of the wrong length")?;
         Ok(End { id: message.id.ok_or("has no log id")?.into(), digest })
     }
 
-    /// The end of a log whose last entries are known from a snapshot only.
+    /// Returns the end of a log whose last entries exist only in a snapshot.
     pub fn from_snapshot(id: LogId) -> End {
         let numbers = [id.term.to_be_bytes(), id.node.to_be_bytes(), id.index.to_be_bytes()].concat();
         End { id, digest: sha256(&[b"pontoon log continued from a snapshot", &numbers]) }
     }
 }
 
-/// Says whose log it is.
+/// Returns the owner record, which holds the cluster and node ids.
 pub fn owner(sealer: &Sealer) -> Vec<u8> {
     frame(b'O', &[&sealer.cluster.0, &sealer.node.0.to_be_bytes()])
 }
 
-/// The key-value pairs of an entry, and the digest that the next one names. `Err` gives the length of a record that is
-/// too long.
+/// Passes the key-value pairs of an entry to `put` and returns the entry's digest. If the record is too long, returns
+/// its length as the error.
 pub fn encode(
     sealer: &Sealer,
     before: &Digest,
@@ -175,7 +175,7 @@ fn digest(before: &Digest, record: &[u8]) -> Digest {
     sha256(&[before, record])
 }
 
-/// Puts records together again from pieces that come in the order of their keys.
+/// Reassembles records from pieces in key order.
 #[derive(Debug, Default)]
 pub struct Assembler {
     partial: Option<Partial>,
@@ -187,55 +187,55 @@ struct Partial {
     next_piece: u16,
     before: Digest,
     length: usize,
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 impl Assembler {
-    /// `Ok(Some)` when this piece completes a record.
+    /// Adds a piece, and returns the record if it is now complete.
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Linked>, String> {
-        let (index, piece) = is_entry_key(key).ok_or("a key is of no entry")?;
+        let (index, piece) = parse_entry_key(key).ok_or("a key is not an entry key")?;
         let wrong = |why: &str| format!("entry {index} {why}");
         let body = unframe(b'E', value).map_err(|why| wrong(&why))?;
         let mut partial = match (self.partial.take(), piece) {
             (None, 0) => {
-                let (before, rest) = body.split_first_chunk::<32>().ok_or_else(|| wrong("is cut off"))?;
-                let (length, part) = rest.split_first_chunk::<4>().ok_or_else(|| wrong("is cut off"))?;
+                let (before, rest) = body.split_first_chunk::<32>().ok_or_else(|| wrong("is truncated"))?;
+                let (length, part) = rest.split_first_chunk::<4>().ok_or_else(|| wrong("is truncated"))?;
                 let length = u32::from_be_bytes(*length) as usize;
                 if length > RECORD_LEN_MAX {
-                    return Err(wrong("claims an impossible length"));
+                    return Err(wrong("has an invalid length"));
                 }
-                Partial { index, next_piece: 1, before: *before, length, octets: part.to_vec() }
+                Partial { index, next_piece: 1, before: *before, length, bytes: part.to_vec() }
             }
             (Some(mut partial), piece) if partial.index == index && partial.next_piece == piece => {
-                partial.octets.extend_from_slice(body);
+                partial.bytes.extend_from_slice(body);
                 partial.next_piece += 1;
                 partial
             }
             _ => return Err(wrong("lacks a piece")),
         };
-        match partial.octets.len().cmp(&partial.length) {
+        match partial.bytes.len().cmp(&partial.length) {
             std::cmp::Ordering::Less => {
                 self.partial = Some(partial);
                 Ok(None)
             }
-            std::cmp::Ordering::Greater => Err(wrong("is longer than it says")),
+            std::cmp::Ordering::Greater => Err(wrong("is longer than its declared length")),
             std::cmp::Ordering::Equal => {
-                let octets = std::mem::take(&mut partial.octets);
-                let record = Record::decode(&octets).map_err(wrong)?;
+                let bytes = std::mem::take(&mut partial.bytes);
+                let record = Record::decode(&bytes).map_err(wrong)?;
                 if record.id.index != index {
-                    return Err(wrong("stands in another one's place"));
+                    return Err(wrong("is stored under the wrong index"));
                 }
-                let digest = digest(&partial.before, &octets);
+                let digest = digest(&partial.before, &bytes);
                 Ok(Some(Linked { record, before: partial.before, digest }))
             }
         }
     }
 
-    /// To be called behind the last piece.
+    /// Checks that no partial record remains after the last piece.
     pub fn finish(self) -> Result<(), String> {
         match self.partial {
             None => Ok(()),
-            Some(partial) => Err(format!("entry {} is cut off", partial.index)),
+            Some(partial) => Err(format!("entry {} is truncated", partial.index)),
         }
     }
 }
@@ -245,25 +245,25 @@ mod tests {
     use super::*;
     use crate::state::{ClusterId, NodeId};
     use crate::store::Payload;
-    use crate::store::seal::Vault;
+    use crate::store::seal::Keyring;
     use crypto::Secret;
     use std::sync::Arc;
 
     fn sealer() -> (tempfile::TempDir, Sealer) {
         let dir = tempfile::tempdir().unwrap();
-        let vault = Arc::new(Vault::open(&dir.path().join("k"), true, dir.path()).unwrap());
-        (dir, Sealer { vault, cluster: ClusterId([1; 16]), node: NodeId(1) })
+        let keyring = Arc::new(Keyring::open(&dir.path().join("k"), true, dir.path()).unwrap());
+        (dir, Sealer { keyring, cluster: ClusterId([1; 16]), node: NodeId(1) })
     }
 
     fn entry(index: u64, len: usize) -> Entry {
-        let octets: Vec<u8> = (0..len).map(|i| i as u8).collect();
+        let bytes: Vec<u8> = (0..len).map(|i| i as u8).collect();
         Entry {
             id: LogId { term: 2, node: 1, index },
-            payload: Payload::Command(Arc::new(Secret::from(octets))),
+            payload: Payload::Command(Arc::new(Secret::from(bytes))),
         }
     }
 
-    /// Key and value, as sled gets them.
+    /// A key and value as passed to sled.
     type Piece = ([u8; 11], Vec<u8>);
 
     fn pieces(sealer: &Sealer, entry: &Entry) -> (Vec<Piece>, Digest) {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_every_size_come_back_from_values_below_4_kib() {
+    fn entries_of_any_size_round_trip_in_values_below_4_kib() {
         let (_dir, sealer) = sealer();
         for len in [0, 1, 3_700, 3_800, 3_805, 3_850, 3_900, 4_096, 7_800, 100_000, 1 << 20] {
             let entry = entry(7, len);
@@ -291,11 +291,11 @@ mod tests {
         }
         let mut too_long = entry(7, 0);
         too_long.payload = Payload::Command(Arc::new(Secret::from(vec![0; RECORD_LEN_MAX])));
-        encode(&sealer, &GENESIS, &too_long, |_, _| {}).expect_err("longer than an entry may be");
+        encode(&sealer, &GENESIS, &too_long, |_, _| {}).expect_err("the entry exceeds the limit");
     }
 
     #[test]
-    fn a_damaged_missing_or_misplaced_piece_is_noticed() {
+    fn damaged_missing_or_misplaced_piece_is_detected() {
         let (_dir, sealer) = sealer();
         let (pieces, _) = pieces(&sealer, &entry(7, 10_000));
         assert_eq!(pieces.len(), 3);
@@ -327,7 +327,7 @@ mod tests {
         let (_dir, sealer) = sealer();
         let (pieces, _) = pieces(&sealer, &entry(7, 10));
         let record = Assembler::default().add(&pieces[0].0, &pieces[0].1).unwrap().unwrap().record;
-        let other = Sealer { vault: sealer.vault.clone(), cluster: sealer.cluster, node: NodeId(2) };
+        let other = Sealer { keyring: sealer.keyring.clone(), cluster: sealer.cluster, node: NodeId(2) };
         other.open(&record).expect_err("another node's log");
         sealer.open(&record).unwrap();
     }

@@ -1,7 +1,7 @@
-//! Writing to sled and reading from it.
+//! The reader and writer of the sled engine.
 //!
-//! What a purge leaves behind is deleted in small steps while nothing else is to do: a batch of 50,000 deletions would
-//! hold up commits.
+//! Purged entries are deleted in small steps while the writer is idle, because a batch of 50,000 deletions would delay
+//! commits.
 
 use std::fs::File;
 use std::ops::Range;
@@ -12,45 +12,45 @@ use std::time::Instant;
 use prost::Message;
 use sled::Batch;
 
-use super::open::{Found, engine_error};
+use super::open::{VerifiedLog, engine_error};
 use super::pieces::{
     Assembler, COMMITTED, Digest, ENTRIES_END, End, GENESIS, Linked, PURGED, TAIL, VOTE, encode, entry_key,
     frame,
 };
 use crate::metrics::Timings;
 use crate::store::codec::{LogIdMessage, VoteMessage};
-use crate::store::engine::{Keeper, Marks, Reader};
+use crate::store::engine::{EngineReader, EngineWriter, HardState};
 use crate::store::error::StoreError;
 use crate::store::record::{RECORD_LEN_MAX, Sealer};
 use crate::store::{Entry, LogId};
 
-/// Keys deleted in one step behind a purge.
+/// The number of purged keys deleted in one step.
 const GARBAGE_STEP: usize = 256;
 
-/// What the two sides share.
+/// The state that the reader and the writer share.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct SledLog {
     pub db: sled::Db,
     pub dir: PathBuf,
     pub sealer: Arc<Sealer>,
 }
 
 #[derive(Debug)]
-pub struct SledReader(pub Place);
+pub struct SledReader(pub SledLog);
 
-pub struct SledKeeper {
-    place: Place,
-    /// Of sled's file: an fsync of any descriptor of a file writes its dirty pages and its size.
+pub struct SledWriter {
+    log: SledLog,
+    /// A descriptor of sled's file. An fsync on any descriptor flushes the file's dirty pages and size.
     sync: File,
     timings: Arc<Timings>,
     purged: Option<End>,
     last: Option<End>,
-    marks: Marks,
+    hard_state: HardState,
 }
 
-impl Reader for SledReader {
+impl EngineReader for SledReader {
     fn read(&self, range: Range<u64>) -> Result<Vec<Entry>, StoreError> {
-        let Place { db, dir, sealer } = &self.0;
+        let SledLog { db, dir, sealer } = &self.0;
         let damaged = |why: String| StoreError::damaged(dir, why);
         let mut entries = Vec::with_capacity((range.end - range.start) as usize);
         let mut assembler = Assembler::default();
@@ -65,27 +65,27 @@ impl Reader for SledReader {
         Ok(entries)
     }
 
-    fn octets(&self) -> Result<u64, StoreError> {
+    fn disk_bytes(&self) -> Result<u64, StoreError> {
         let size = self.0.db.size_on_disk();
         size.map_err(|error| StoreError::Engine { doing: "measure the log", why: error.to_string() })
     }
 }
 
-impl SledKeeper {
-    pub fn new(place: Place, sync: File, timings: Arc<Timings>, found: &Found) -> SledKeeper {
-        let marks = Marks { vote: found.bounds.vote, committed: found.bounds.committed };
-        SledKeeper { place, sync, timings, purged: found.purged, last: found.last, marks }
+impl SledWriter {
+    pub fn new(log: SledLog, sync: File, timings: Arc<Timings>, found: &VerifiedLog) -> SledWriter {
+        let hard_state = HardState { vote: found.bounds.vote, committed: found.bounds.committed };
+        SledWriter { log, sync, timings, purged: found.purged, last: found.last, hard_state }
     }
 
-    /// The batch is on stable storage when this returns.
+    /// Writes `batch` to stable storage.
     fn commit(&mut self, batch: Batch) -> Result<(), StoreError> {
-        let Place { db, dir, .. } = &self.place;
+        let SledLog { db, dir, .. } = &self.log;
         let failed = |error| engine_error(dir, "write the log", error);
         db.apply_batch(batch).map_err(failed)?;
-        let begun = Instant::now();
+        let started = Instant::now();
         db.flush().map_err(failed)?;
         self.sync.sync_data().map_err(StoreError::io("sync", dir.join("log").join(super::FILE)))?;
-        self.timings.fsync.record(begun.elapsed());
+        self.timings.fsync.record(started.elapsed());
         Ok(())
     }
 
@@ -95,44 +95,44 @@ impl SledKeeper {
         }
         match (self.record_at(id.index)?, self.record_at(id.index + 1)?) {
             (Some(found), _) if found.record.id == id => Ok(End { id, digest: found.digest }),
-            // A log that begins right behind it.
+            // The log starts directly after `id`.
             (None, Some(next)) => Ok(End { id, digest: next.before }),
             (found, _) => {
                 let found = found.map_or("nothing".into(), |found| format!("entry {}", found.record.id));
-                let what = format!("entry {id} was asked for, and {found} is there");
-                Err(StoreError::damaged(&self.place.dir, what))
+                let what = format!("expected entry {id}, found {found}");
+                Err(StoreError::damaged(&self.log.dir, what))
             }
         }
     }
 
     fn record_at(&self, index: u64) -> Result<Option<Linked>, StoreError> {
-        let Place { db, dir, .. } = &self.place;
+        let SledLog { db, dir, .. } = &self.log;
         let mut assembler = Assembler::default();
         for pair in db.range(entry_key(index)..entry_key(index + 1)) {
             let (key, value) = pair.map_err(|error| engine_error(dir, "read the log", error))?;
-            let whole = assembler.add(&key, &value).map_err(|why| StoreError::damaged(dir, why))?;
-            if whole.is_some() {
-                return Ok(whole);
+            let complete = assembler.add(&key, &value).map_err(|why| StoreError::damaged(dir, why))?;
+            if complete.is_some() {
+                return Ok(complete);
             }
         }
         Ok(None)
     }
 }
 
-impl Keeper for SledKeeper {
-    /// sled has done so when it was opened.
-    fn settle(&mut self) -> Result<(), StoreError> {
+impl EngineWriter for SledWriter {
+    /// Does nothing: sled recovers when it is opened.
+    fn finish_recovery(&mut self) -> Result<(), StoreError> {
         Ok(())
     }
 
-    fn write(&mut self, entries: &[&Entry], marks: Marks) -> Result<(), StoreError> {
+    fn write(&mut self, entries: &[&Entry], hard_state: HardState) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         let mut last = self.last;
         for entry in entries {
             let before: Digest = last.map_or(GENESIS, |last| last.digest);
             let put = |key: [u8; 11], value| batch.insert(&key, value);
-            let digest = encode(&self.place.sealer, &before, entry, put).map_err(|length| {
-                let why = format!("an entry of {length} octets is longer than {RECORD_LEN_MAX}");
+            let digest = encode(&self.log.sealer, &before, entry, put).map_err(|length| {
+                let why = format!("an entry of {length} bytes exceeds the limit of {RECORD_LEN_MAX}");
                 StoreError::Engine { doing: "write the log", why }
             })?;
             last = Some(End { id: entry.id, digest });
@@ -140,15 +140,15 @@ impl Keeper for SledKeeper {
         if let Some(last) = last.filter(|_| last != self.last) {
             batch.insert(TAIL, last.encode());
         }
-        if let Some(vote) = marks.vote.filter(|_| marks.vote != self.marks.vote) {
+        if let Some(vote) = hard_state.vote.filter(|_| hard_state.vote != self.hard_state.vote) {
             batch.insert(VOTE, frame(b'V', &[&VoteMessage::from(vote).encode_to_vec()]));
         }
-        if let Some(id) = marks.committed.filter(|_| marks.committed != self.marks.committed) {
+        if let Some(id) = hard_state.committed.filter(|_| hard_state.committed != self.hard_state.committed) {
             batch.insert(COMMITTED, frame(b'C', &[&LogIdMessage::from(id).encode_to_vec()]));
         }
         self.commit(batch)?;
         self.last = last;
-        self.marks = marks;
+        self.hard_state = hard_state;
         Ok(())
     }
 
@@ -157,8 +157,8 @@ impl Keeper for SledKeeper {
         let end = after.map(|id| self.end_at(id)).transpose()?;
         let mut batch = Batch::default();
         let first = after.map_or(0, |id| id.index + 1);
-        for key in self.place.db.range(entry_key(first)..ENTRIES_END).keys().rev() {
-            batch.remove(key.map_err(|error| engine_error(&self.place.dir, "truncate the log", error))?);
+        for key in self.log.db.range(entry_key(first)..ENTRIES_END).keys().rev() {
+            batch.remove(key.map_err(|error| engine_error(&self.log.dir, "truncate the log", error))?);
         }
         match end {
             Some(end) => batch.insert(TAIL, end.encode()),
@@ -169,7 +169,7 @@ impl Keeper for SledKeeper {
         Ok(())
     }
 
-    /// Writes the mark. What lies before it does not count from then on and is deleted later.
+    /// Writes the purge marker. Entries up to it are ignored from now on and deleted later.
     fn purge(&mut self, upto: LogId) -> Result<(), StoreError> {
         let beyond = self.last.is_none_or(|last| last.id.index < upto.index);
         let end = if beyond { End::from_snapshot(upto) } else { self.end_at(upto)? };
@@ -186,8 +186,8 @@ impl Keeper for SledKeeper {
         Ok(())
     }
 
-    fn tidy(&mut self) -> Result<bool, StoreError> {
-        let Place { db, dir, .. } = &self.place;
+    fn collect_garbage(&mut self) -> Result<bool, StoreError> {
+        let SledLog { db, dir, .. } = &self.log;
         let end = self.purged.map_or(0, |purged| purged.id.index + 1);
         let mut batch = Batch::default();
         let mut count = 0;
@@ -195,7 +195,7 @@ impl Keeper for SledKeeper {
             batch.remove(key.map_err(|error| engine_error(dir, "delete old entries", error))?);
             count += 1;
         }
-        // Without a flush: when it is lost, the next start collects again.
+        // No flush is needed: if the deletion is lost, it is repeated after the next start.
         db.apply_batch(batch).map_err(|error| engine_error(dir, "delete old entries", error))?;
         Ok(count == GARBAGE_STEP)
     }

@@ -1,17 +1,17 @@
-//! How the write-ahead log looks inside a segment.
+//! The layout of a write-ahead log segment.
 //!
 //! ```text
-//!   frame    "PWL" | version | length (4) | CRC32C (4) | digest of the frame before (32) | records | zeros
-//!            └───────────────── one flush, from the begin of a sector to the end of one ─────────────────┘
-//!   record   kind (1) | length (4) | octets
-//!              B  whose log it is, and what held when the segment began: the first record of each segment
-//!              E  an entry, as in `store::record`            V  a vote            C  what is committed
-//!              T  entries behind this one are gone           P  entries up to this one are gone
+//!   frame    "PWL" | version | length (4) | CRC32C (4) | digest of previous frame (32) | records | zeros
+//!            └──────────────────────────── one flush, in whole sectors ────────────────────────────────┘
+//!   record   kind (1) | length (4) | data
+//!              B  the log's owner and its metadata at the start of the segment: always the first record
+//!              E  an entry, as in `store::record`            V  a vote            C  the committed id
+//!              T  truncate the entries after this id         P  purge the entries up to this id
 //! ```
 //!
-//! The checksum finds a frame that is damaged or was never finished, the chain of digests (SHA-256 over a frame without
-//! its zeros) one that is missing, old or in the wrong place. A frame has its sectors for itself: a write that is cut off
-//! can harm no frame that was acknowledged.
+//! The checksum detects a damaged or incomplete frame. The digest chain (SHA-256 over a frame without its padding)
+//! detects a missing, stale or misplaced one. Frames never share a sector, so a torn write cannot damage an
+//! acknowledged frame.
 
 use std::ops::Range;
 
@@ -27,31 +27,31 @@ const MAGIC: &[u8; 3] = b"PWL";
 pub const VERSION: u8 = 1;
 const HEAD_LEN: usize = 44;
 const RECORD_HEAD_LEN: usize = 5;
-/// Frames begin at a multiple of this.
+/// The alignment of frames, in bytes.
 pub const SECTOR: usize = 512;
-/// Octets of the records in one frame: the longest entry has room.
+/// The total size of the records in one frame, in bytes; enough for the longest entry.
 pub const FRAME_LEN_MAX: usize = RECORD_LEN_MAX + (1 << 20);
 
 pub type Digest = [u8; 32];
 
-/// Before the first frame of a log.
+/// The digest that precedes the first frame of a log.
 pub const GENESIS: Digest = [0; 32];
 
-/// A frame that is whole.
+/// A complete frame with a valid checksum.
 #[derive(Debug)]
 pub struct Frame<'a> {
     pub version: u8,
     pub before: Digest,
     pub digest: Digest,
     pub records: &'a [u8],
-    /// Octets on disk, the zeros among them.
+    /// The size on disk in bytes, including padding.
     pub size: usize,
 }
 
-/// What a record says.
+/// A decoded record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    Begin(Begin),
+    Begin(SegmentHeader),
     Entry(LogId),
     Vote(Vote),
     Committed(Option<LogId>),
@@ -61,12 +61,12 @@ pub enum Change {
 
 /// The first record of a segment. With it, older segments are needed for their entries only.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Begin {
+pub struct SegmentHeader {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub segment: u64,
     pub bounds: Bounds,
-    /// The index of the first entry, or where it would be.
+    /// The index of the first entry, or the index that it would have.
     pub first: u64,
 }
 
@@ -90,27 +90,27 @@ struct BeginMessage {
     committed: Option<LogIdMessage>,
 }
 
-/// A log id that may be none.
+/// An optional log id.
 #[derive(Clone, PartialEq, Message)]
 struct MarkMessage {
     #[prost(message, optional, tag = "1")]
     id: Option<LogIdMessage>,
 }
 
-/// A frame that is being put together.
+/// A frame under construction.
 #[derive(Debug)]
 pub struct Builder {
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 impl Builder {
     pub fn new(before: &Digest) -> Builder {
-        let mut octets = Vec::with_capacity(4 * SECTOR);
-        octets.extend_from_slice(MAGIC);
-        octets.push(VERSION);
-        octets.extend_from_slice(&[0; 8]);
-        octets.extend_from_slice(before);
-        Builder { octets }
+        let mut bytes = Vec::with_capacity(4 * SECTOR);
+        bytes.extend_from_slice(MAGIC);
+        bytes.push(VERSION);
+        bytes.extend_from_slice(&[0; 8]);
+        bytes.extend_from_slice(before);
+        Builder { bytes }
     }
 
     /// Adds an entry, sealed by `store::record`.
@@ -118,7 +118,7 @@ impl Builder {
         self.put(b'E', record);
     }
 
-    /// Adds what is not an entry.
+    /// Adds a record other than an entry.
     pub fn change(&mut self, change: &Change) {
         let mark = |id: Option<LogId>| MarkMessage { id: id.map(Into::into) }.encode_to_vec();
         match change {
@@ -127,48 +127,48 @@ impl Builder {
             Change::Committed(id) => self.put(b'C', &mark(*id)),
             Change::Truncate(after) => self.put(b'T', &mark(*after)),
             Change::Purge(upto) => self.put(b'P', &mark(Some(*upto))),
-            Change::Entry(_) => unreachable!("an entry has its octets"),
+            Change::Entry(_) => unreachable!("entries are added with Builder::entry"),
         }
     }
 
-    fn put(&mut self, kind: u8, octets: &[u8]) {
-        self.octets.push(kind);
-        self.octets.extend_from_slice(&(octets.len() as u32).to_be_bytes());
-        self.octets.extend_from_slice(octets);
+    fn put(&mut self, kind: u8, bytes: &[u8]) {
+        self.bytes.push(kind);
+        self.bytes.extend_from_slice(&(bytes.len() as u32).to_be_bytes());
+        self.bytes.extend_from_slice(bytes);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.octets.len() == HEAD_LEN
+        self.bytes.len() == HEAD_LEN
     }
 
     pub fn has_room(&self, record: &[u8]) -> bool {
-        self.octets.len() - HEAD_LEN + RECORD_HEAD_LEN + record.len() <= FRAME_LEN_MAX
+        self.bytes.len() - HEAD_LEN + RECORD_HEAD_LEN + record.len() <= FRAME_LEN_MAX
     }
 
-    /// The frame, where its records are, and the digest that the next one names.
+    /// Returns the frame, the range of its records, and its digest.
     pub fn finish(mut self) -> (Vec<u8>, Range<usize>, Digest) {
-        let length = (self.octets.len() - HEAD_LEN) as u32;
-        self.octets[4..8].copy_from_slice(&length.to_be_bytes());
-        let checksum = checksum(&self.octets);
-        self.octets[8..12].copy_from_slice(&checksum.to_be_bytes());
-        let digest = sha256(&[&self.octets]);
-        let records = HEAD_LEN..self.octets.len();
-        self.octets.resize(self.octets.len().next_multiple_of(SECTOR), 0);
-        (self.octets, records, digest)
+        let length = (self.bytes.len() - HEAD_LEN) as u32;
+        self.bytes[4..8].copy_from_slice(&length.to_be_bytes());
+        let checksum = checksum(&self.bytes);
+        self.bytes[8..12].copy_from_slice(&checksum.to_be_bytes());
+        let digest = sha256(&[&self.bytes]);
+        let records = HEAD_LEN..self.bytes.len();
+        self.bytes.resize(self.bytes.len().next_multiple_of(SECTOR), 0);
+        (self.bytes, records, digest)
     }
 }
 
 impl<'a> Frame<'a> {
-    /// The frame at the begin of `octets`, when there is one and it is whole.
-    pub fn read(octets: &'a [u8]) -> Option<Frame<'a>> {
-        let head = octets.first_chunk::<HEAD_LEN>()?;
+    /// Returns the frame at the start of `bytes`, if it is complete and valid.
+    pub fn read(bytes: &'a [u8]) -> Option<Frame<'a>> {
+        let head = bytes.first_chunk::<HEAD_LEN>()?;
         let number = |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let length = number(4) as usize;
         if &head[..3] != MAGIC || length > FRAME_LEN_MAX {
             return None;
         }
-        let octets = octets.get(..HEAD_LEN + length)?;
-        if number(8) != checksum(octets) {
+        let bytes = bytes.get(..HEAD_LEN + length)?;
+        if number(8) != checksum(bytes) {
             return None;
         }
         let mut before = GENESIS;
@@ -176,67 +176,67 @@ impl<'a> Frame<'a> {
         Some(Frame {
             version: head[3],
             before,
-            digest: sha256(&[octets]),
-            records: &octets[HEAD_LEN..],
-            size: octets.len().next_multiple_of(SECTOR),
+            digest: sha256(&[bytes]),
+            records: &bytes[HEAD_LEN..],
+            size: bytes.len().next_multiple_of(SECTOR),
         })
     }
 }
 
-/// Over all of a frame but the checksum itself and the zeros.
+/// Computes the checksum of a frame, excluding the checksum field and the padding.
 fn checksum(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), &frame[12..])
 }
 
-/// What the records of a frame say, and where in the frame the octets of each are. The error says what is wrong.
+/// Decodes the records of a frame, each with the position of its data in the frame. The error describes the defect.
 pub fn changes(records: &[u8]) -> Result<Vec<(Change, Span)>, &'static str> {
     let mut changes = Vec::new();
     let mut rest = records;
     while !rest.is_empty() {
-        let (kind, octets, behind) = split(rest)?;
-        let at = HEAD_LEN + records.len() - behind.len() - octets.len();
-        changes.push((change(kind, octets)?, Span { at, len: octets.len() }));
-        rest = behind;
+        let (kind, bytes, remainder) = split(rest)?;
+        let at = HEAD_LEN + records.len() - remainder.len() - bytes.len();
+        changes.push((change(kind, bytes)?, Span { at, len: bytes.len() }));
+        rest = remainder;
     }
     Ok(changes)
 }
 
-/// Where the octets of a record are.
+/// The position of a record's data in its frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     pub at: usize,
     pub len: usize,
 }
 
-/// The first record of `rest`, and what follows it.
+/// Returns the kind and data of the first record in `rest`, and the remaining bytes.
 fn split(rest: &[u8]) -> Result<(u8, &[u8], &[u8]), &'static str> {
-    let cut_off = "has a record that is cut off";
-    let (head, rest) = rest.split_first_chunk::<RECORD_HEAD_LEN>().ok_or(cut_off)?;
+    let truncated = "has a truncated record";
+    let (head, rest) = rest.split_first_chunk::<RECORD_HEAD_LEN>().ok_or(truncated)?;
     let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-    let (octets, behind) = rest.split_at_checked(length).ok_or(cut_off)?;
-    Ok((head[0], octets, behind))
+    let (bytes, remainder) = rest.split_at_checked(length).ok_or(truncated)?;
+    Ok((head[0], bytes, remainder))
 }
 
-fn change(kind: u8, octets: &[u8]) -> Result<Change, &'static str> {
-    let mark = || match MarkMessage::decode(octets) {
+fn change(kind: u8, bytes: &[u8]) -> Result<Change, &'static str> {
+    let mark = || match MarkMessage::decode(bytes) {
         Ok(message) => Ok(message.id.map(LogId::from)),
-        Err(_) => Err("has a mark that is no message"),
+        Err(_) => Err("has a malformed log id"),
     };
     match kind {
-        b'E' => Ok(Change::Entry(Record::decode(octets)?.id)),
-        b'V' => match VoteMessage::decode(octets) {
+        b'E' => Ok(Change::Entry(Record::decode(bytes)?.id)),
+        b'V' => match VoteMessage::decode(bytes) {
             Ok(vote) => Ok(Change::Vote(vote.into())),
-            Err(_) => Err("has a vote that is no message"),
+            Err(_) => Err("has a malformed vote"),
         },
         b'C' => Ok(Change::Committed(mark()?)),
         b'T' => Ok(Change::Truncate(mark()?)),
-        b'P' => Ok(Change::Purge(mark()?.ok_or("purges up to nothing")?)),
-        b'B' => Begin::decode(octets).map(Change::Begin),
+        b'P' => Ok(Change::Purge(mark()?.ok_or("has a purge record without a log id")?)),
+        b'B' => SegmentHeader::decode(bytes).map(Change::Begin),
         _ => Err("has a record of an unknown kind"),
     }
 }
 
-impl Begin {
+impl SegmentHeader {
     fn message(&self) -> BeginMessage {
         BeginMessage {
             cluster: self.cluster.0.to_vec(),
@@ -250,10 +250,10 @@ impl Begin {
         }
     }
 
-    fn decode(octets: &[u8]) -> Result<Begin, &'static str> {
-        let message = BeginMessage::decode(octets).map_err(|_| "has a begin that is no message")?;
-        Ok(Begin {
-            cluster: ClusterId(message.cluster.try_into().map_err(|_| "names no cluster")?),
+    fn decode(bytes: &[u8]) -> Result<SegmentHeader, &'static str> {
+        let message = BeginMessage::decode(bytes).map_err(|_| "has a malformed segment header")?;
+        Ok(SegmentHeader {
+            cluster: ClusterId(message.cluster.try_into().map_err(|_| "has an invalid cluster id")?),
             node: NodeId(message.node),
             segment: message.segment,
             first: message.first,

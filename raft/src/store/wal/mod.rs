@@ -1,19 +1,19 @@
-//! The Raft log as a write-ahead log of our own: what happens to the log is added at its end, and nothing is ever changed.
+//! The Raft log as an append-only write-ahead log: every change is a new record, and written data is never modified.
 //!
 //! ```text
-//!   log/0000000000000007.wal   begin | entries | vote | entries | truncate | …        a frame a flush (`frame`)
-//!   log/0000000000000008.wal   begin | entries, vote | purge | …                      goes on where the one before ended
+//!   log/0000000000000007.wal   begin | entries | vote | entries | truncate | …        one frame per flush (`frame`)
+//!   log/0000000000000008.wal   begin | entries, vote | purge | …                      continues the previous segment
 //! ```
 //!
-//! - **Append, vote, truncate, purge** are records. One write and one `fdatasync` make a group of them durable, whole or
-//!   not at all; the next group is written only after that. So of all frames only the last one can be unfinished.
-//! - **At a start** all frames are read, each checksum and the chain of digests verified, and their records followed
-//!   (`index`). An unfinished frame at the end of the last segment was never acknowledged, and goes. Damage anywhere else,
-//!   a missing entry, or less than the witness knows of is an error: quarantine, and a new node id.
-//! - **A purge** removes whole segments from the front once none of their entries is needed. Each begins with all that
-//!   held then, so one that is gone is missed only for its entries.
-//! - **An error** is final (`writer`). Since the system may call a page clean that it failed to write, the last frame is
-//!   written once more at the next start, before anything counts on it.
+//! - **Append, vote, truncate and purge** are records. One write and one `fdatasync` make a group of records durable
+//!   atomically. The next group is written only afterwards, so only the last frame can be incomplete.
+//! - **At startup**, all frames are read, their checksums and digest chain are verified, and their records are replayed
+//!   (`index`). An incomplete frame at the end of the last segment was never acknowledged and is discarded. Damage
+//!   elsewhere, a missing entry, or a log that ends below the high-water mark leads to quarantine and a new node id.
+//! - **A purge** removes whole segments from the front once none of their entries is needed. Each segment starts with
+//!   the log's metadata, so older segments are needed only for their entries.
+//! - **An error** is final (`store::writer`). The kernel may mark a page clean after a failed write, so the next start
+//!   rewrites the last frame before relying on it.
 
 pub(crate) mod frame;
 mod index;
@@ -29,10 +29,10 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Entry;
 use super::disk::DiskFile;
-use super::engine::Reader;
+use super::engine::EngineReader;
 use super::error::StoreError;
 use super::record::{Record, Sealer};
-use index::{Index, Place};
+use index::{Index, Location};
 
 pub(super) use open::open;
 
@@ -51,9 +51,9 @@ fn path_of(folder: &Path, segment: u64) -> PathBuf {
     folder.join(format!("{segment:016x}{EXTENSION}"))
 }
 
-/// What the writer keeps up to date and readers look at.
+/// The state that the writer updates and readers consult.
 #[derive(Debug)]
-struct Shelf {
+struct WalState {
     /// `data_dir`, for errors.
     dir: PathBuf,
     sealer: Arc<Sealer>,
@@ -66,42 +66,43 @@ struct Content {
     segments: BTreeMap<u64, Arc<dyn DiskFile>>,
 }
 
-impl Shelf {
-    /// Never left half-changed: whoever panics while changing it stops the log.
+impl WalState {
+    /// Ignores poisoning: a panic during a change stops the log, so partial state is never used.
     fn content(&self) -> RwLockReadGuard<'_, Content> {
         self.content.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self) -> RwLockWriteGuard<'_, Content> {
+    fn content_mut(&self) -> RwLockWriteGuard<'_, Content> {
         self.content.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn read_one(&self, place: &Place, file: &dyn DiskFile) -> Result<Entry, StoreError> {
-        let path = || path_of(&self.dir.join("log"), place.segment);
-        let mut octets = vec![0; place.len];
-        file.read_at(&mut octets, place.at).map_err(|error| StoreError::io("read", path())(error))?;
-        let damaged = |why: String| StoreError::damaged(&self.dir, format!("entry {} {why}", place.id));
-        let record = Record::decode(&octets).map_err(|why| damaged(why.into()))?;
-        if record.id != place.id {
-            return Err(damaged(format!("has become entry {}", record.id)));
+    fn read_one(&self, location: &Location, file: &dyn DiskFile) -> Result<Entry, StoreError> {
+        let path = || path_of(&self.dir.join("log"), location.segment);
+        let mut bytes = vec![0; location.len];
+        file.read_at(&mut bytes, location.at).map_err(|error| StoreError::io("read", path())(error))?;
+        let damaged = |why: String| StoreError::damaged(&self.dir, format!("entry {} {why}", location.id));
+        let record = Record::decode(&bytes).map_err(|why| damaged(why.into()))?;
+        if record.id != location.id {
+            return Err(damaged(format!("was replaced by entry {}", record.id)));
         }
-        self.sealer.open(&record).map_err(|why| damaged(format!("does not open: {why}")))
+        self.sealer.open(&record).map_err(|why| damaged(format!("is unreadable: {why}")))
     }
 }
 
-impl Reader for Shelf {
+impl EngineReader for WalState {
     fn read(&self, range: Range<u64>) -> Result<Vec<Entry>, StoreError> {
-        // A segment that is removed meanwhile can be read as long as it is held.
-        let places: Vec<(Place, Arc<dyn DiskFile>)> = {
+        // A segment that is removed concurrently stays readable through its open handle.
+        let locations: Vec<(Location, Arc<dyn DiskFile>)> = {
             let content = self.content();
-            let held =
-                |place: &Place| content.segments.get(&place.segment).map(|file| (*place, file.clone()));
-            content.index.places(range).filter_map(held).collect()
+            let held = |location: &Location| {
+                content.segments.get(&location.segment).map(|file| (*location, file.clone()))
+            };
+            content.index.locations(range).filter_map(held).collect()
         };
-        places.iter().map(|(place, file)| self.read_one(place, &**file)).collect()
+        locations.iter().map(|(location, file)| self.read_one(location, &**file)).collect()
     }
 
-    fn octets(&self) -> Result<u64, StoreError> {
+    fn disk_bytes(&self) -> Result<u64, StoreError> {
         let content = self.content();
         let sizes = content.segments.values().map(|file| file.size());
         sizes.sum::<Result<u64, _>>().map_err(StoreError::io("measure", self.dir.join("log")))

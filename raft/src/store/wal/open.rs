@@ -1,41 +1,41 @@
-//! Reading a write-ahead log at the start. No file is changed here, except that a new log is begun.
+//! Reads a write-ahead log at startup. Modifies no files, except to create a new log.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 
-use super::frame::{Begin, Change, Digest, FRAME_LEN_MAX, Frame, GENESIS, SECTOR, VERSION, changes};
+use super::frame::{Change, Digest, FRAME_LEN_MAX, Frame, GENESIS, SECTOR, SegmentHeader, VERSION, changes};
 use super::index::Index;
-use super::writer::{End, WalKeeper, begin_segment};
-use super::{Content, Shelf, number_of, path_of};
+use super::writer::{End, WalWriter, create_segment};
+use super::{Content, WalState, number_of, path_of};
 use crate::metrics::Timings;
 use crate::store::disk::{Disk, DiskFile};
 use crate::store::engine::Opened;
 use crate::store::error::StoreError;
 use crate::store::record::Sealer;
 
-/// Opens the log in `dir`, or begins one.
+/// Opens the log in `dir`, or creates it.
 pub fn open(
     disk: Arc<dyn Disk>,
     dir: &Path,
-    beginning: bool,
+    may_create: bool,
     sealer: Arc<Sealer>,
     timings: Arc<Timings>,
 ) -> Result<Opened, StoreError> {
-    let reading = Reading { disk: &*disk, dir, folder: dir.join("log"), sealer: &sealer };
-    let (content, end) = match reading.all()? {
+    let recovery = Recovery { disk: &*disk, dir, folder: dir.join("log"), sealer: &sealer };
+    let (content, end) = match recovery.read_all()? {
         Some(found) => found,
-        None if beginning => reading.begin()?,
-        None => return Err(StoreError::damaged(dir, "no segment of the log is whole")),
+        None if may_create => recovery.create_log()?,
+        None => return Err(StoreError::damaged(dir, "the log has no complete segment")),
     };
     let (bounds, first) = (content.index.bounds, content.index.first);
-    let shelf = Arc::new(Shelf { dir: dir.to_owned(), sealer, content: RwLock::new(content) });
-    let keeper = Box::new(WalKeeper::new(disk, shelf.clone(), timings, end));
-    Ok(Opened { bounds, first, keeper, reader: shelf })
+    let wal = Arc::new(WalState { dir: dir.to_owned(), sealer, content: RwLock::new(content) });
+    let engine_writer = Box::new(WalWriter::new(disk, wal.clone(), timings, end));
+    Ok(Opened { bounds, first, engine_writer, reader: wal })
 }
 
-struct Reading<'a> {
+struct Recovery<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
     folder: PathBuf,
@@ -46,21 +46,21 @@ struct Reading<'a> {
 struct Segment {
     number: u64,
     file: Arc<dyn DiskFile>,
-    octets: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
-impl Reading<'_> {
-    /// `None` when no segment has been begun.
-    fn all(&self) -> Result<Option<(Content, End)>, StoreError> {
+impl Recovery<'_> {
+    /// Reads all segments. Returns `None` if there is no complete one.
+    fn read_all(&self) -> Result<Option<(Content, End)>, StoreError> {
         let names = self.disk.list(&self.folder).map_err(StoreError::io("list", &self.folder))?;
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
         numbers.sort_unstable();
         let mut segments = BTreeMap::new();
         let mut found: Option<(Index, End)> = None;
-        for (place, &number) in numbers.iter().enumerate() {
+        for (position, &number) in numbers.iter().enumerate() {
             let segment = self.load(number)?;
-            if place + 1 == numbers.len() && segment.is_unfinished() {
-                // It was to be the next one, and nothing has been written behind its begin.
+            if position + 1 == numbers.len() && segment.is_unfinished() {
+                // The creation of this segment was interrupted before its header was complete.
                 break;
             }
             let (mut index, before) = match found {
@@ -68,19 +68,18 @@ impl Reading<'_> {
                     return Err(self.damaged(end.segment, "has a damaged end"));
                 }
                 Some((index, end)) if end.segment + 1 == number => (index, Some(end.digest)),
-                // The first one, or one behind a gap: what is needed of older ones is found out at the end.
-                _ => (self.oldest(&segment)?, None),
+                // The first segment, or one after a gap. Missing entries are detected at the end.
+                _ => (self.initial_index(&segment)?, None),
             };
-            let end = self.follow(&segment, &mut index, before)?;
+            let end = self.replay(&segment, &mut index, before)?;
             segments.insert(number, segment.file);
             found = Some((index, end));
         }
         match found {
             None => Ok(None),
-            Some((index, end)) if index.is_whole() => Ok(Some((Content { index, segments }, end))),
+            Some((index, end)) if index.is_complete() => Ok(Some((Content { index, segments }, end))),
             Some((index, end)) => {
-                let why =
-                    format!("goes on behind entries that are missing, the first of them {}", index.first);
+                let why = format!("follows missing entries, starting with {}", index.first);
                 Err(self.damaged(end.segment, &why))
             }
         }
@@ -92,26 +91,26 @@ impl Reading<'_> {
         let file = self.disk.open(&path, false).map_err(failed)?;
         let size = file.size().map_err(failed)?;
         if size > self.disk.file_len() + (FRAME_LEN_MAX + 2 * SECTOR) as u64 {
-            return Err(self.damaged(number, "is longer than a segment gets"));
+            return Err(self.damaged(number, "exceeds the maximum segment size"));
         }
-        let mut octets = vec![0; size as usize];
-        file.read_at(&mut octets, 0).map_err(failed)?;
-        Ok(Segment { number, file: file.into(), octets })
+        let mut bytes = vec![0; size as usize];
+        file.read_at(&mut bytes, 0).map_err(failed)?;
+        Ok(Segment { number, file: file.into(), bytes })
     }
 
-    /// What held when the oldest segment began.
-    fn oldest(&self, segment: &Segment) -> Result<Index, StoreError> {
+    /// Creates the index from the header of the oldest segment.
+    fn initial_index(&self, segment: &Segment) -> Result<Index, StoreError> {
         let wrong = |why: &str| self.damaged(segment.number, why);
-        let frame = Frame::read(&segment.octets).ok_or_else(|| wrong("has a damaged begin"))?;
+        let frame = Frame::read(&segment.bytes).ok_or_else(|| wrong("has a damaged header"))?;
         self.check_version(segment, &frame)?;
         match changes(frame.records).map_err(wrong)?.into_iter().next() {
-            Some((Change::Begin(begin), _)) => Ok(Index::from_begin(&begin)),
-            _ => Err(wrong("does not say whose it is")),
+            Some((Change::Begin(header), _)) => Ok(Index::from_header(&header)),
+            _ => Err(wrong("has no header")),
         }
     }
 
-    /// Follows all frames of a segment to the end of the last one that is whole.
-    fn follow(
+    /// Replays the frames of a segment, up to the last complete one.
+    fn replay(
         &self,
         segment: &Segment,
         index: &mut Index,
@@ -119,29 +118,29 @@ impl Reading<'_> {
     ) -> Result<End, StoreError> {
         let wrong = |why: String| self.damaged(segment.number, &why);
         let (mut at, mut last) = (0, 0);
-        while let Some(frame) = segment.octets.get(at..).and_then(Frame::read) {
+        while let Some(frame) = segment.bytes.get(at..).and_then(Frame::read) {
             self.check_version(segment, &frame)?;
             if at == 0 {
-                self.check_begin(segment, frame.records)?;
+                self.check_header(segment, frame.records)?;
             }
             if before.is_some_and(|before| before != frame.before) {
-                return Err(wrong(format!("does not go on at {at} where it ended before")));
+                return Err(wrong(format!("has a broken digest chain at offset {at}")));
             }
-            index.follow(frame.records, segment.number, at as u64).map_err(wrong)?;
+            index.apply(frame.records, segment.number, at as u64).map_err(wrong)?;
             before = Some(frame.digest);
             (last, at) = (at, at + frame.size);
         }
-        if segment.has_frame_behind(at) {
-            return Err(wrong(format!("is damaged at {at}, and goes on behind it")));
+        if segment.has_frame_after(at) {
+            return Err(wrong(format!("is damaged at offset {at}, with valid frames after it")));
         }
-        let digest = before.ok_or_else(|| wrong("has a damaged begin".into()))?;
+        let digest = before.ok_or_else(|| wrong("has a damaged header".into()))?;
         Ok(End {
             segment: segment.number,
             at: at as u64,
             digest,
-            is_clean: at == segment.octets.len(),
+            is_clean: at == segment.bytes.len(),
             last_at: last as u64,
-            last_frame: segment.octets[last..at.min(segment.octets.len())].to_vec(),
+            last_frame: segment.bytes[last..at.min(segment.bytes.len())].to_vec(),
         })
     }
 
@@ -153,35 +152,35 @@ impl Reading<'_> {
         Err(StoreError::Version { path, found: frame.version.into(), known: VERSION.into() })
     }
 
-    fn check_begin(&self, segment: &Segment, records: &[u8]) -> Result<(), StoreError> {
+    fn check_header(&self, segment: &Segment, records: &[u8]) -> Result<(), StoreError> {
         let wrong = |why: &str| self.damaged(segment.number, why);
-        let Some((Change::Begin(begin), _)) = changes(records).map_err(wrong)?.into_iter().next() else {
-            return Err(wrong("does not say whose it is"));
+        let Some((Change::Begin(header), _)) = changes(records).map_err(wrong)?.into_iter().next() else {
+            return Err(wrong("has no header"));
         };
         let (cluster, node) = (self.sealer.cluster, self.sealer.node);
-        if (begin.cluster, begin.node) != (cluster, node) {
+        if (header.cluster, header.node) != (cluster, node) {
             return Err(StoreError::OtherCluster {
                 dir: self.dir.to_owned(),
-                found: format!("{}, node {}", begin.cluster, begin.node),
+                found: format!("{}, node {}", header.cluster, header.node),
                 wanted: format!("{cluster}, node {node}"),
             });
         }
-        if begin.segment != segment.number {
-            return Err(wrong("stands in another one's place"));
+        if header.segment != segment.number {
+            return Err(wrong("has the header of another segment"));
         }
         Ok(())
     }
 
-    fn begin(&self) -> Result<(Content, End), StoreError> {
-        let begin = Begin {
+    fn create_log(&self) -> Result<(Content, End), StoreError> {
+        let header = SegmentHeader {
             cluster: self.sealer.cluster,
             node: self.sealer.node,
             segment: 1,
             bounds: Default::default(),
             first: 0,
         };
-        let (file, end) = begin_segment(self.disk, &self.folder, &begin, &GENESIS)?;
-        let index = Index::from_begin(&begin);
+        let (file, end) = create_segment(self.disk, &self.folder, &header, &GENESIS)?;
+        let index = Index::from_header(&header);
         Ok((Content { index, segments: BTreeMap::from([(1, file)]) }, end))
     }
 
@@ -192,13 +191,13 @@ impl Reading<'_> {
 
 impl Segment {
     fn is_unfinished(&self) -> bool {
-        Frame::read(&self.octets).is_none() && !self.has_frame_behind(0)
+        Frame::read(&self.bytes).is_none() && !self.has_frame_after(0)
     }
 
-    /// True when a whole frame lies anywhere behind the sector `at`. A frame is written when the one before it is on
-    /// stable storage, so what is unreadable before it was once acknowledged.
-    fn has_frame_behind(&self, at: usize) -> bool {
-        let behind = self.octets.get(at + SECTOR..).unwrap_or_default();
-        behind.chunks(SECTOR).enumerate().any(|(sector, _)| Frame::read(&behind[sector * SECTOR..]).is_some())
+    /// Returns whether a complete frame follows the sector at `at`. A frame is written only once its predecessor is on
+    /// stable storage, so unreadable data before it was acknowledged.
+    fn has_frame_after(&self, at: usize) -> bool {
+        let rest = self.bytes.get(at + SECTOR..).unwrap_or_default();
+        rest.chunks(SECTOR).enumerate().any(|(sector, _)| Frame::read(&rest[sector * SECTOR..]).is_some())
     }
 }

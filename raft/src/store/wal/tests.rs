@@ -1,4 +1,4 @@
-//! What the files of the write-ahead log look like, and what becomes of it when they are not as they were.
+//! Tests of the write-ahead log's file format and of recovery from damaged files.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::{DiskLog, Engine, Entry, LogId, LogStore, Payload, Peer, StoreError, Vote};
 
 struct Fixture {
-    held: DataDir,
+    data_dir: DataDir,
     dir: tempfile::TempDir,
 }
 
@@ -28,8 +28,8 @@ fn entry(index: u64, len: usize) -> Entry {
 impl Fixture {
     fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::take(dir.path(), None).unwrap();
-        let fixture = Fixture { held, dir };
+        let data_dir = DataDir::acquire(dir.path(), None).unwrap();
+        let fixture = Fixture { data_dir, dir };
         drop(fixture.open(Phase::Founding).unwrap());
         fixture
     }
@@ -42,8 +42,8 @@ impl Fixture {
             me: Peer::default(),
             phase,
         };
-        let vault = Arc::new(self.held.vault()?);
-        DiskLog::open(&self.held, &identity, vault, Arc::new(Timings::default()), Engine::Wal)
+        let keyring = Arc::new(self.data_dir.keyring()?);
+        DiskLog::open(&self.data_dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal)
     }
 
     fn segments(&self) -> Vec<PathBuf> {
@@ -54,7 +54,7 @@ impl Fixture {
     }
 }
 
-fn wait(operation: impl FnOnce(crate::store::Done)) {
+fn wait(operation: impl FnOnce(crate::store::Completion)) {
     let (done, outcome) = mpsc::channel();
     operation(Box::new(move |result| done.send(result).unwrap()));
     outcome.recv().unwrap().unwrap();
@@ -69,27 +69,28 @@ fn indices(log: &DiskLog) -> Vec<u64> {
 }
 
 #[test]
-fn a_frame_fills_sectors_and_every_flipped_bit_is_noticed() {
+fn frame_is_sector_aligned_and_detects_bit_flips() {
     let mut builder = Builder::new(&GENESIS);
     let vote = Change::Vote(Vote { term: 3, node: 2, committed: true });
     builder.change(&vote);
     builder.change(&Change::Truncate(None));
-    let (octets, _, digest) = builder.finish();
-    assert_eq!(octets.len(), SECTOR);
-    let frame = Frame::read(&octets).unwrap();
+    let (bytes, _, digest) = builder.finish();
+    assert_eq!(bytes.len(), SECTOR);
+    let frame = Frame::read(&bytes).unwrap();
     assert_eq!((frame.before, frame.digest, frame.size), (GENESIS, digest, SECTOR));
-    let told: Vec<Change> = changes(frame.records).unwrap().into_iter().map(|(change, _)| change).collect();
-    assert_eq!(told, [vote, Change::Truncate(None)]);
-    let len = octets.iter().rposition(|octet| *octet != 0).unwrap() + 1;
+    let decoded: Vec<Change> =
+        changes(frame.records).unwrap().into_iter().map(|(change, _)| change).collect();
+    assert_eq!(decoded, [vote, Change::Truncate(None)]);
+    let len = bytes.iter().rposition(|octet| *octet != 0).unwrap() + 1;
     for bit in 0..len * 8 {
-        let mut flipped = octets.clone();
+        let mut flipped = bytes.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         assert!(Frame::read(&flipped).is_none(), "bit {bit}");
     }
 }
 
 #[test]
-fn entries_that_no_single_frame_holds_come_back() {
+fn batch_larger_than_one_frame_round_trips() {
     let fixture = Fixture::new();
     let log = fixture.open(Phase::Member).unwrap();
     append(&log, (0..3).map(|index| entry(index, 8 << 20)).collect());
@@ -107,7 +108,7 @@ fn entries_that_no_single_frame_holds_come_back() {
 }
 
 #[test]
-fn a_purge_removes_segments_of_which_nothing_is_needed() {
+fn purge_removes_obsolete_segments() {
     let fixture = Fixture::new();
     let log = fixture.open(Phase::Member).unwrap();
     (0..20).for_each(|index| append(&log, vec![entry(index, 1 << 20)]));
@@ -137,7 +138,7 @@ fn a_missing_segment_is_damage_only_when_an_entry_is_missing() {
         assert!(error.is_damage(), "{}: {error}", missing.display());
         fs::rename(&aside, missing).unwrap();
     }
-    // One that came back after it was purged, alone.
+    // A single purged segment reappears.
     fs::copy(&segments[0], &aside).unwrap();
     let log = fixture.open(Phase::Member).unwrap();
     wait(|done| log.purge(id(9), done));
@@ -145,10 +146,10 @@ fn a_missing_segment_is_damage_only_when_an_entry_is_missing() {
     assert!(!segments[0].exists() && !segments[1].exists());
     fs::rename(&aside, &segments[0]).unwrap();
     assert_eq!(indices(&fixture.open(Phase::Member).unwrap()), [10, 11, 12]);
-    assert!(!segments[0].exists(), "it is removed again");
+    assert!(!segments[0].exists(), "the segment is removed again");
 }
 
-/// What was never acknowledged goes; the same octets with a frame behind them are damage.
+/// A torn tail was never acknowledged and is discarded. Invalid data before a valid frame is damage.
 #[test]
 fn only_the_end_of_the_log_may_be_unfinished() {
     let fixture = Fixture::new();
@@ -165,9 +166,9 @@ fn only_the_end_of_the_log_may_be_unfinished() {
     damaged[SECTOR + 20] ^= 1;
     fs::write(segment, &damaged).unwrap();
     let error = fixture.open(Phase::Member).expect_err("an entry in the middle is damaged").to_string();
-    assert!(error.contains("goes on behind it"), "{error}");
-    // Nothing lies behind the last one, but the witness knows of it.
+    assert!(error.contains("with valid frames after it"), "{error}");
+    // No frame follows the last one, but the high-water mark covers it.
     fs::write(segment, &whole[..whole.len() - SECTOR]).unwrap();
-    let error = fixture.open(Phase::Member).expect_err("the last entry is cut off").to_string();
+    let error = fixture.open(Phase::Member).expect_err("the last entry is truncated").to_string();
     assert!(error.contains("was acknowledged up to"), "{error}");
 }

@@ -1,4 +1,5 @@
-//! Writing the write-ahead log: a frame for each flush, a new segment when one is full, and none that is not needed.
+//! The writer of the write-ahead log: writes one frame per flush, starts a new segment when one is full, and deletes
+//! obsolete segments.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,105 +7,105 @@ use std::time::Instant;
 
 use ipsec::mutants::Mutant;
 
-use super::frame::{Begin, Builder, Change, Digest};
-use super::{Shelf, path_of};
+use super::frame::{Builder, Change, Digest, SegmentHeader};
+use super::{WalState, path_of};
 use crate::metrics::Timings;
 use crate::store::disk::{Disk, DiskFile};
-use crate::store::engine::{Keeper, Marks};
+use crate::store::engine::{EngineWriter, HardState};
 use crate::store::error::StoreError;
 use crate::store::record::RECORD_LEN_MAX;
 use crate::store::{Entry, LogId};
 
-/// Where the log ends.
+/// The end of the log.
 #[derive(Debug)]
 pub struct End {
     pub segment: u64,
-    /// Behind the last frame.
+    /// The offset after the last frame.
     pub at: u64,
     pub digest: Digest,
-    /// Nothing lies behind it.
+    /// Whether the file ends exactly at `at`.
     pub is_clean: bool,
-    /// The last frame, and where it begins.
+    /// The last frame and its offset.
     pub last_frame: Vec<u8>,
     pub last_at: u64,
 }
 
-pub struct WalKeeper {
+pub struct WalWriter {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
-    shelf: Arc<Shelf>,
+    wal: Arc<WalState>,
     timings: Arc<Timings>,
     end: End,
 }
 
-impl WalKeeper {
-    pub fn new(disk: Arc<dyn Disk>, shelf: Arc<Shelf>, timings: Arc<Timings>, end: End) -> WalKeeper {
-        WalKeeper { disk, folder: shelf.dir.join("log"), shelf, timings, end }
+impl WalWriter {
+    pub fn new(disk: Arc<dyn Disk>, wal: Arc<WalState>, timings: Arc<Timings>, end: End) -> WalWriter {
+        WalWriter { disk, folder: wal.dir.join("log"), wal, timings, end }
     }
 
-    /// A frame to go behind the last one, in a new segment when the last one is full.
+    /// Starts the next frame, in a new segment if the last one is full.
     fn frame(&mut self) -> Result<Builder, StoreError> {
         if self.end.at >= self.disk.file_len() {
-            let begin = {
-                let index = &self.shelf.content().index;
-                let sealer = &self.shelf.sealer;
+            let header = {
+                let index = &self.wal.content().index;
+                let sealer = &self.wal.sealer;
                 let (cluster, node) = (sealer.cluster, sealer.node);
                 let segment = self.end.segment + 1;
-                Begin { cluster, node, segment, bounds: index.bounds, first: index.first }
+                SegmentHeader { cluster, node, segment, bounds: index.bounds, first: index.first }
             };
-            let (file, end) = begin_segment(&*self.disk, &self.folder, &begin, &self.end.digest)?;
-            self.shelf.change().segments.insert(begin.segment, file);
+            let (file, end) = create_segment(&*self.disk, &self.folder, &header, &self.end.digest)?;
+            self.wal.content_mut().segments.insert(header.segment, file);
             self.end = end;
         }
         Ok(Builder::new(&self.end.digest))
     }
 
-    /// The frame is on stable storage when this returns, and readers see what it says.
+    /// Writes the frame to stable storage and makes its records visible to readers.
     fn commit(&mut self, frame: Builder) -> Result<(), StoreError> {
         if frame.is_empty() {
             return Ok(());
         }
-        let (octets, records, digest) = frame.finish();
+        let (bytes, records, digest) = frame.finish();
         let file = self.file()?;
         let path = || path_of(&self.folder, self.end.segment);
-        let begun = Instant::now();
-        file.write_at(&octets, self.end.at).map_err(|error| StoreError::io("write", path())(error))?;
-        if !Mutant::EarlyFlush.lives() {
+        let started = Instant::now();
+        file.write_at(&bytes, self.end.at).map_err(|error| StoreError::io("write", path())(error))?;
+        if !Mutant::EarlyFlush.is_injected() {
             file.sync().map_err(|error| StoreError::io("sync", path())(error))?;
         }
-        self.timings.fsync.record(begun.elapsed());
-        let followed = self.shelf.change().index.follow(&octets[records], self.end.segment, self.end.at);
-        followed.map_err(|why| self.failed(format!("the frame just written {why}")))?;
-        self.end.at += octets.len() as u64;
+        self.timings.fsync.record(started.elapsed());
+        let applied = self.wal.content_mut().index.apply(&bytes[records], self.end.segment, self.end.at);
+        applied.map_err(|why| self.failed(format!("the frame just written {why}")))?;
+        self.end.at += bytes.len() as u64;
         self.end.digest = digest;
         Ok(())
     }
 
     fn file(&self) -> Result<Arc<dyn DiskFile>, StoreError> {
-        let held = self.shelf.content().segments.get(&self.end.segment).cloned();
-        held.ok_or_else(|| self.failed("its last segment is not open".into()))
+        let held = self.wal.content().segments.get(&self.end.segment).cloned();
+        held.ok_or_else(|| self.failed("the last segment is not open".into()))
     }
 
-    /// Removes segments from the front. It is no matter which of them come back after a loss of power.
+    /// Removes obsolete segments from the front. It is harmless if any of them reappear after a power loss.
     fn remove_unneeded(&mut self) -> Result<(), StoreError> {
         let unneeded: Vec<u64> = {
-            let content = self.shelf.content();
+            let content = self.wal.content();
             let needed = content.index.oldest_segment().unwrap_or(self.end.segment);
             content.segments.range(..needed).map(|(number, _)| *number).collect()
         };
         for number in unneeded {
             let path = path_of(&self.folder, number);
             self.disk.remove(&path).map_err(StoreError::io("remove", path))?;
-            self.shelf.change().segments.remove(&number);
+            self.wal.content_mut().segments.remove(&number);
         }
         Ok(())
     }
 
-    /// What is removed must be known by the same id, where the log has it.
+    /// Checks that the entry at the index of `id`, if there is one, has that id.
     fn check(&self, id: LogId) -> Result<(), StoreError> {
-        match self.shelf.content().index.other_than(id) {
+        match self.wal.content().index.conflicting_id(id) {
             None => Ok(()),
-            Some(found) => Err(self.failed(format!("entry {id} was asked for, and entry {found} is there"))),
+            Some(found) => Err(self.failed(format!("expected entry {id}, found entry {found}"))),
         }
     }
 
@@ -113,8 +114,8 @@ impl WalKeeper {
     }
 }
 
-impl Keeper for WalKeeper {
-    fn settle(&mut self) -> Result<(), StoreError> {
+impl EngineWriter for WalWriter {
+    fn finish_recovery(&mut self) -> Result<(), StoreError> {
         let file = self.file()?;
         let written = file
             .write_at(&self.end.last_frame, self.end.last_at)
@@ -126,16 +127,18 @@ impl Keeper for WalKeeper {
         self.remove_unneeded()
     }
 
-    /// One frame, unless the entries are too many for one. Then the vote is in the first and what is committed in the last.
-    fn write(&mut self, entries: &[&Entry], marks: Marks) -> Result<(), StoreError> {
-        let known = self.shelf.content().index.bounds;
+    /// Writes one frame if the entries fit. Otherwise the vote is in the first frame and the committed id in the last.
+    fn write(&mut self, entries: &[&Entry], hard_state: HardState) -> Result<(), StoreError> {
+        let known = self.wal.content().index.bounds;
         let mut frame = self.frame()?;
-        if let Some(vote) = marks.vote.filter(|_| marks.vote != known.vote && !Mutant::LostVote.lives()) {
+        if let Some(vote) =
+            hard_state.vote.filter(|_| hard_state.vote != known.vote && !Mutant::LostVote.is_injected())
+        {
             frame.change(&Change::Vote(vote));
         }
         for entry in entries {
-            let record = self.shelf.sealer.seal(entry).map_err(|length| {
-                self.failed(format!("an entry of {length} octets is longer than {RECORD_LEN_MAX}"))
+            let record = self.wal.sealer.seal(entry).map_err(|length| {
+                self.failed(format!("an entry of {length} bytes exceeds the limit of {RECORD_LEN_MAX}"))
             })?;
             if !frame.has_room(&record) {
                 self.commit(frame)?;
@@ -143,8 +146,8 @@ impl Keeper for WalKeeper {
             }
             frame.entry(&record);
         }
-        if marks.committed != known.committed {
-            frame.change(&Change::Committed(marks.committed));
+        if hard_state.committed != known.committed {
+            frame.change(&Change::Committed(hard_state.committed));
         }
         self.commit(frame)
     }
@@ -165,28 +168,27 @@ impl Keeper for WalKeeper {
     }
 }
 
-/// Makes a segment of which only the begin is written. It is durable, and so is its name. What an earlier try has left under
-/// that name goes.
-pub fn begin_segment(
+/// Durably creates a segment that holds only its header, overwriting any file left by an earlier attempt.
+pub fn create_segment(
     disk: &dyn Disk,
     folder: &Path,
-    begin: &Begin,
+    header: &SegmentHeader,
     before: &Digest,
 ) -> Result<(Arc<dyn DiskFile>, End), StoreError> {
     let mut frame = Builder::new(before);
-    frame.change(&Change::Begin(begin.clone()));
-    let (octets, _, digest) = frame.finish();
-    let path = path_of(folder, begin.segment);
+    frame.change(&Change::Begin(header.clone()));
+    let (bytes, _, digest) = frame.finish();
+    let path = path_of(folder, header.segment);
     let write = || {
         let file = disk.open(&path, true)?;
         file.set_size(0)?;
-        file.write_at(&octets, 0)?;
+        file.write_at(&bytes, 0)?;
         file.sync()?;
         disk.sync_dir(folder)?;
         Ok(file)
     };
-    let file = write().map_err(StoreError::io("begin", &path))?;
-    let at = octets.len() as u64;
-    let end = End { segment: begin.segment, at, digest, is_clean: true, last_frame: octets, last_at: 0 };
+    let file = write().map_err(StoreError::io("create", &path))?;
+    let at = bytes.len() as u64;
+    let end = End { segment: header.segment, at, digest, is_clean: true, last_frame: bytes, last_at: 0 };
     Ok((file.into(), end))
 }

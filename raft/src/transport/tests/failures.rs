@@ -1,18 +1,18 @@
-//! Cables that are cut, stall, or are slow.
+//! Tests of links that are cut, stalled or slow.
 
 use crypto::rng::{OsRng, Rng};
 
-use super::super::{Ballot, Lane, Request};
-use super::relay::{Cable, Relay};
+use super::super::{Lane, Request, RequestVote};
+use super::relay::{Relay, RelayMode};
 use super::*;
 use crate::state::Configure;
 use crate::store::Vote;
 
-/// Three members; the third is reached through the relay.
-async fn three_with_relay() -> (Sites, Relay) {
+/// Starts three members, of which the third is reached through the relay.
+async fn three_with_relay() -> (TestCluster, Relay) {
     let mut relay = None;
-    let three = Sites::start_with(3, async |id, address| match id {
-        3 => relay.insert(Relay::before(address).await).address,
+    let three = TestCluster::start_with(3, async |id, address| match id {
+        3 => relay.insert(Relay::start(address).await).address,
         _ => address,
     })
     .await;
@@ -21,19 +21,19 @@ async fn three_with_relay() -> (Sites, Relay) {
 }
 
 #[test]
-fn a_cut_connection_is_seen_at_once_and_made_again() {
+fn cut_connection_is_detected_and_redialled() {
     run(async {
         let (three, relay) = three_with_relay().await;
         let session = three.links(1).session_to(NodeId(3)).unwrap();
         let mut seen = three.links(1).peers();
-        let begun = Instant::now();
+        let started = Instant::now();
         relay.cut();
         seen.wait_for(|peers| peers[&NodeId(3)].state == LinkState::Down).await.unwrap();
-        let down = begun.elapsed();
-        // What was sealed with the old session until now is still opened.
+        let down = started.elapsed();
+        // Datagrams sealed with the old session can still be opened.
         assert!(three.links(3).session(session.id).is_some());
         seen.wait_for(|peers| peers[&NodeId(3)].state == LinkState::Up).await.unwrap();
-        println!("down after {down:?}, up again after {:?}", begun.elapsed());
+        println!("down after {down:?}, up again after {:?}", started.elapsed());
         assert!(down < Duration::from_millis(100), "{down:?}");
         let fresh = three.links(1).session_to(NodeId(3)).unwrap();
         assert_ne!(session.id, fresh.id);
@@ -44,39 +44,39 @@ fn a_cut_connection_is_seen_at_once_and_made_again() {
 }
 
 #[test]
-fn a_silent_member_is_down_until_it_speaks_again() {
+fn stalled_member_is_down_until_it_responds() {
     run(async {
         let (three, relay) = three_with_relay().await;
         let mut seen = three.links(1).peers();
-        let begun = Instant::now();
-        relay.set(Cable::Stalled);
+        let started = Instant::now();
+        relay.set(RelayMode::Stalled);
         seen.wait_for(|peers| peers[&NodeId(3)].state == LinkState::Down).await.unwrap();
         let why = seen.borrow()[&NodeId(3)].why.clone();
-        println!("down after {:?}: {why:?}", begun.elapsed());
-        assert!(begun.elapsed() < 5 * timing::CI.election_max, "{:?}", begun.elapsed());
+        println!("down after {:?}: {why:?}", started.elapsed());
+        assert!(started.elapsed() < 5 * timing::CI.election_max, "{:?}", started.elapsed());
         three.node(1).propose(rotate(0)).await.unwrap();
         three.node(2).propose(rotate(1)).await.unwrap();
 
-        let mended = Instant::now();
-        relay.set(Cable::Passes);
+        let resumed = Instant::now();
+        relay.set(RelayMode::Forwarding);
         seen.wait_for(|peers| peers[&NodeId(3)].state == LinkState::Up).await.unwrap();
-        println!("up again after {:?}", mended.elapsed());
-        three.alike().await;
+        println!("up again after {:?}", resumed.elapsed());
+        three.converged().await;
         three.node(3).propose(rotate(2)).await.unwrap();
         three.stop().await;
     });
 }
 
-/// While a snapshot crawls to a node, the leader's heartbeats to it take no longer than without.
+/// A slow snapshot transfer does not delay the leader's heartbeats to the same node.
 #[test]
 fn a_slow_snapshot_delays_no_heartbeat() {
     const CONFIGURATIONS: u64 = 6;
     const FILE_LEN: usize = 2_000_000;
-    const OCTETS_PER_S: u32 = 4_000_000;
+    const BYTES_PER_S: u32 = 4_000_000;
     run(async {
         let (three, relay) = three_with_relay().await;
         three.first().propose(rotate(0)).await.unwrap();
-        three.cut(3);
+        three.disconnect(3);
         let leader = three.leader_among(&[1, 2]).await;
         let mut index = 0;
         for revision in 0..CONFIGURATIONS {
@@ -90,17 +90,17 @@ fn a_slow_snapshot_delays_no_heartbeat() {
         let term = three.node(leader).status().term;
         let quiet = heartbeats(&three, leader, 3 - leader, Instant::now).await;
 
-        relay.slow_down(OCTETS_PER_S);
-        three.mend(3);
+        relay.slow_down(BYTES_PER_S);
+        three.reconnect(3);
         three.connected(&three.ids()).await;
-        let begun = Instant::now();
-        let there = || three.node(3).status().applied >= Some(index);
-        let until = || if there() { begun } else { Instant::now() + Duration::from_secs(1) };
+        let started = Instant::now();
+        let caught_up = || three.node(3).status().applied >= Some(index);
+        let until = || if caught_up() { started } else { Instant::now() + Duration::from_secs(1) };
         let busy = heartbeats(&three, leader, 3, until).await;
-        eventually("caught up", there).await;
-        println!("snapshot of {} MB in {:?}", CONFIGURATIONS * 2, begun.elapsed());
-        println!("round trips: quiet {quiet:?}, beside the snapshot {busy:?}");
-        assert!(begun.elapsed() > Duration::from_secs(2), "it was slow");
+        eventually("caught up", caught_up).await;
+        println!("snapshot of {} MB in {:?}", CONFIGURATIONS * 2, started.elapsed());
+        println!("round trips: idle {quiet:?}, during the snapshot {busy:?}");
+        assert!(started.elapsed() > Duration::from_secs(2), "the transfer was throttled");
         assert!(busy.max < timing::CI.election_min, "{busy:?}");
         assert_eq!(three.node(leader).status().term, term, "no election");
         three.stop().await;
@@ -115,16 +115,16 @@ struct RoundTrips {
     max: Duration,
 }
 
-/// Asks on the urgent lane every 10 ms, at least fifty times, while `until` lies ahead.
-async fn heartbeats(three: &Sites, from: u64, to: u64, until: impl Fn() -> Instant) -> RoundTrips {
+/// Measures round trips on the urgent lane every 10 ms, at least 50 times and while `until` is in the future.
+async fn heartbeats(three: &TestCluster, from: u64, to: u64, until: impl Fn() -> Instant) -> RoundTrips {
     let mut took = Vec::new();
     while took.len() < 50 || until() > Instant::now() {
         let link = three.links(from).link(NodeId(to), &Peer::default(), Lane::Urgent).unwrap();
         let old = Vote { term: 0, node: 0, committed: false };
-        let ask = Request::PreVote(Ballot { vote: old, last: None, transfer: false, marked: false });
-        let begun = Instant::now();
-        link.call(ask, Duration::from_secs(5)).await.unwrap();
-        took.push(begun.elapsed());
+        let request = Request::PreVote(RequestVote { vote: old, last: None, transfer: false, marked: false });
+        let started = Instant::now();
+        link.call(request, Duration::from_secs(5)).await.unwrap();
+        took.push(started.elapsed());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     took.sort();

@@ -1,11 +1,12 @@
-//! What links carry is read and written as it ever was: one file for each message, and for each form of an answer.
+//! Golden files for the wire format: one for each message and each kind of response.
 
 use super::super::frame::{self, GREETING_LEN_MAX};
 use super::super::message::{
     Body, Frame, Hello, Nothing, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome,
 };
 use super::super::{
-    Append, Appended, Ballot, BallotAnswer, Reply, Request, TransferLeader, Transferred, Unproposed,
+    Append, Appended, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply, TransferLeader,
+    Transferred,
 };
 use super::*;
 use crate::golden;
@@ -30,7 +31,7 @@ fn requests() -> Vec<(&'static str, Request)> {
     ];
     let entry = |(at, payload)| Entry { id: LogId { index: 301 + at as u64, ..LAST }, payload };
     let entries = payloads.into_iter().enumerate().map(entry).collect();
-    let ballot = Ballot { vote: VOTE, last: Some(LAST), transfer: true, marked: false };
+    let vote_request = RequestVote { vote: VOTE, last: Some(LAST), transfer: true, marked: false };
     vec![
         (
             "append",
@@ -52,9 +53,9 @@ fn requests() -> Vec<(&'static str, Request)> {
                 proof: Some(LeaderProof { sent_at: 9, confirmed_at: Some(8), last: Some(LAST) }),
             }),
         ),
-        ("vote", Request::Vote(ballot)),
-        ("vote-marked", Request::Vote(Ballot { marked: true, ..ballot })),
-        ("pre-vote", Request::PreVote(ballot)),
+        ("vote", Request::Vote(vote_request)),
+        ("vote-marked", Request::Vote(RequestVote { marked: true, ..vote_request })),
+        ("pre-vote", Request::PreVote(vote_request)),
         (
             "transfer-leader",
             Request::TransferLeader(TransferLeader { from: VOTE, to: NodeId(3), last: Some(LAST) }),
@@ -74,10 +75,13 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("appended-part", Reply::Append(Appended::Part(Some(LAST)))),
         ("appended-conflict", Reply::Append(Appended::Conflict)),
         ("appended-higher-vote", Reply::Append(Appended::HigherVote(VOTE))),
-        ("voted", Reply::Vote(BallotAnswer { vote: VOTE, granted: true, last: Some(LAST), integrity: None })),
+        (
+            "voted",
+            Reply::Vote(RequestVoteReply { vote: VOTE, granted: true, last: Some(LAST), integrity: None }),
+        ),
         (
             "voted-behind",
-            Reply::Vote(BallotAnswer {
+            Reply::Vote(RequestVoteReply {
                 vote: VOTE,
                 granted: false,
                 last: None,
@@ -88,14 +92,14 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("transferred-vote-changed", Reply::TransferLeader(changed)),
         ("transferred-not-flushed", Reply::TransferLeader(not_flushed)),
         ("proposed", Reply::Proposed(Ok(301))),
-        ("proposed-not-leader", Reply::Proposed(Err(Unproposed::NotLeader(Some(leader))))),
-        ("proposed-unknown", Reply::Proposed(Err(Unproposed::Unknown))),
+        ("proposed-not-leader", Reply::Proposed(Err(ProposalFailure::NotLeader(Some(leader))))),
+        ("proposed-unknown", Reply::Proposed(Err(ProposalFailure::Unknown))),
         ("digest-is", Reply::Digest(Some([9; 32]))),
         ("digest-is-past", Reply::Digest(None)),
     ]
 }
 
-/// What is neither a request to a node nor the answer to one.
+/// Returns the messages that are neither a `Request` nor a `Reply`.
 fn others() -> Vec<(&'static str, Body)> {
     let cluster = CLUSTER.0.to_vec();
     let hello = Hello { speaks_min: 1, speaks_max: 2, cluster, from: 1, to: 2, lane: 3, speaks: 1 };
@@ -116,12 +120,11 @@ fn others() -> Vec<(&'static str, Body)> {
     ]
 }
 
-/// The message in a golden frame.
-async fn kept(name: &str, body: Body) -> Body {
-    let octets = frame::encode(Frame::new(7, body.clone()), GREETING_LEN_MAX).expect("it is short");
-    let octets = golden::same(&format!("links/{name}.v1.bin"), octets.as_bytes());
-    let (id, old) =
-        frame::read(&mut octets.as_slice(), GREETING_LEN_MAX).await.expect("an old frame is read");
+/// Checks `body` against its golden frame and returns the decoded message.
+async fn check_golden(name: &str, body: Body) -> Body {
+    let bytes = frame::encode(Frame::new(7, body.clone()), GREETING_LEN_MAX).expect("the frame fits");
+    let bytes = golden::same(&format!("links/{name}.v1.bin"), bytes.as_bytes());
+    let (id, old) = frame::read(&mut bytes.as_slice(), GREETING_LEN_MAX).await.expect("an old frame decodes");
     assert_eq!((id, &old), (7, &body), "{name}");
     old
 }
@@ -130,13 +133,17 @@ async fn kept(name: &str, body: Body) -> Body {
 fn golden_messages() {
     run(async {
         for (name, request) in requests() {
-            assert_eq!(Request::try_from(kept(name, Body::from(&request)).await), Ok(request), "{name}");
+            assert_eq!(
+                Request::try_from(check_golden(name, Body::from(&request)).await),
+                Ok(request),
+                "{name}"
+            );
         }
         for (name, reply) in replies() {
-            assert_eq!(Reply::try_from(kept(name, Body::from(&reply)).await), Ok(reply), "{name}");
+            assert_eq!(Reply::try_from(check_golden(name, Body::from(&reply)).await), Ok(reply), "{name}");
         }
         for (name, body) in others() {
-            kept(name, body).await;
+            check_golden(name, body).await;
         }
     });
 }

@@ -1,12 +1,12 @@
-//! A change of the votes is two entries: old and new voters together, then the new ones alone. Whoever leads dies between
-//! the two, at a join, a leave and a removal, and whoever leads next brings it to its end.
+//! A change of voters takes two entries: the joint configuration, then the new one. These tests crash the leader
+//! between the two during a join, a leave and a removal, and check that the next leader completes the change.
 //!
 //! ```text
-//!   Unheard   the first half is in the log of the leader only: its successor knows nothing of it, and begins anew
-//!   Heard     all others have it, and the leader does not know that: its successor finishes it
+//!   Unreplicated   only the leader has the joint entry: its successor restarts the change
+//!   Replicated     all others have it, but the leader saw no acknowledgement: its successor completes the change
 //! ```
 //!
-//! Here nodes join as they really do, since Raft's votes follow the replicated members (`votes`).
+//! Nodes use the real join protocol here, because Raft's voters follow the replicated members (`cluster::membership`).
 
 use std::sync::{Mutex, OnceLock};
 
@@ -16,103 +16,103 @@ use tokio::sync::watch;
 use super::super::{BoxFuture, Lane, Link, LinkError, Reply, Request};
 use super::*;
 use crate::cluster::bootstrap::Admission;
-use crate::join::{self, Applicant, Door, JoinToken};
-use crate::state::{CreateToken, Effect, Refusal, Start, Suffrage};
+use crate::join::{self, Applicant, JoinServer, JoinToken};
+use crate::state::{CreateToken, Effect, ProcessStart, Refusal, Suffrage};
 use crate::store::snapshot::SnapshotFile;
 use crate::store::{Entry, Payload, Vote};
 use crate::types::ProposeError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Death {
-    Unheard,
-    Heard,
+enum CrashPoint {
+    Unreplicated,
+    Replicated,
 }
 
-/// Lies in wait for the next leader that begins to change the votes, whoever that is.
+/// Crashes the next leader that starts a change of voters.
 #[derive(Default)]
 struct Trap {
-    set: Mutex<Option<Set>>,
+    set: Mutex<Option<Armed>>,
     victim: watch::Sender<Option<u64>>,
 }
 
-struct Set {
-    death: Death,
-    /// Of the log: a newcomer is told of earlier changes, too.
+struct Armed {
+    crash_point: CrashPoint,
+    /// The end of the log when the trap was armed. Earlier changes, which a joining node also receives, are ignored.
     end: u64,
     living: BTreeSet<u64>,
-    /// Who leads, as it seems, and who has not heard of the change from it yet.
-    hunted: Option<(u64, BTreeSet<u64>)>,
+    /// The apparent leader, and the nodes that have not yet received the change from it.
+    target: Option<(u64, BTreeSet<u64>)>,
 }
 
 impl Trap {
-    fn set(&self, death: Death, end: u64, living: BTreeSet<u64>) {
+    fn arm(&self, crash_point: CrashPoint, end: u64, living: BTreeSet<u64>) {
         self.victim.send_replace(None);
-        *self.set.lock().unwrap() = Some(Set { death, end, living, hunted: None });
+        *self.set.lock().unwrap() = Some(Armed { crash_point, end, living, target: None });
     }
 
     async fn victim(&self) -> u64 {
-        eventually("the death of a leader", || self.victim.borrow().is_some()).await;
+        eventually("a leader crashes", || self.victim.borrow().is_some()).await;
         self.victim.borrow().unwrap()
     }
 
-    /// How a node that sends the first half of a change is to die. On a slow machine another one may take the lead before
-    /// it has: then that one is hunted.
-    fn spot(&self, node: u64, request: &Request) -> Option<Death> {
+    /// Returns the crash point if `request` carries a new joint entry. On a slow machine, leadership may change before
+    /// the crash; the new leader then becomes the target.
+    fn intercept(&self, node: u64, request: &Request) -> Option<CrashPoint> {
         let mut set = self.set.lock().unwrap();
-        let Set { death, end, living, hunted } = set.as_mut()?;
-        if first_half(request).is_none_or(|index| index <= *end) {
+        let Armed { crash_point, end, living, target } = set.as_mut()?;
+        if joint_entry_index(request).is_none_or(|index| index <= *end) {
             return None;
         }
-        if hunted.as_ref().is_none_or(|(hunted, _)| *hunted != node) {
+        if target.as_ref().is_none_or(|(target, _)| *target != node) {
             let others = living.iter().copied().filter(|other| *other != node);
-            *hunted = Some((node, others.collect()));
+            *target = Some((node, others.collect()));
         }
-        Some(*death)
+        Some(*crash_point)
     }
 
-    /// True when that was the last one who was to hear of it.
-    fn heard(&self, from: u64, by: u64) -> bool {
+    /// Records that `by` received the joint entry from `from`, and returns whether it was the last node to do so.
+    fn record_receipt(&self, from: u64, by: u64) -> bool {
         let mut set = self.set.lock().unwrap();
-        let hunted = set.as_mut().and_then(|set| set.hunted.as_mut());
-        hunted.is_some_and(|(node, left)| *node == from && left.remove(&by) && left.is_empty())
+        let target = set.as_mut().and_then(|set| set.target.as_mut());
+        target.is_some_and(|(node, left)| *node == from && left.remove(&by) && left.is_empty())
     }
 }
 
-/// The links of one node, until it is caught.
+/// The links of one node, which the trap can shut down.
 #[derive(Clone)]
-struct Port {
+struct TrappedLinks {
     links: TlsLinks,
     trap: Arc<Trap>,
     node: Arc<OnceLock<u64>>,
     credentials: Arc<OnceLock<Credentials>>,
 }
 
-struct Strand {
-    port: Port,
+struct TrappedLink {
+    port: TrappedLinks,
     wire: Arc<dyn Link>,
     from: u64,
     to: u64,
 }
 
-impl Port {
-    /// Like the death of its process, for the others.
-    fn die(&self, node: u64) {
+impl TrappedLinks {
+    /// Closes all links, which looks like a process exit to the peers.
+    fn crash(&self, node: u64) {
         *self.trap.set.lock().unwrap() = None;
         self.links.detach();
         self.trap.victim.send_replace(Some(node));
     }
 }
 
-impl Links for Port {
+impl Links for TrappedLinks {
     fn link(&self, to: NodeId, peer: &Peer, lane: Lane) -> Option<Arc<dyn Link>> {
         let wire = self.links.link(to, peer, lane)?;
         let from = *self.node.get()?;
-        Some(Arc::new(Strand { port: self.clone(), wire, from, to: to.0 }))
+        Some(Arc::new(TrappedLink { port: self.clone(), wire, from, to: to.0 }))
     }
 
-    fn identify(&self, credentials: &Credentials) -> Result<(), pki::PkiError> {
+    fn set_credentials(&self, credentials: &Credentials) -> Result<(), pki::PkiError> {
         self.credentials.get_or_init(|| credentials.clone());
-        self.links.identify(credentials)
+        self.links.set_credentials(credentials)
     }
 
     fn attach(&self, attachment: Attachment) {
@@ -125,31 +125,31 @@ impl Links for Port {
     }
 }
 
-/// The index of the last entry with old and new voters together.
-fn first_half(request: &Request) -> Option<u64> {
+/// Returns the index of the last joint configuration entry in `request`.
+fn joint_entry_index(request: &Request) -> Option<u64> {
     let Request::Append(append) = request else { return None };
     let is_joint =
         |entry: &&Entry| matches!(&entry.payload, Payload::Members(members) if members.voters.len() == 2);
     append.entries.iter().rfind(is_joint).map(|entry| entry.id.index)
 }
 
-impl Link for Strand {
+impl Link for TrappedLink {
     fn call(&self, request: Request, within: Duration) -> BoxFuture<'_, Result<Reply, LinkError>> {
         Box::pin(async move {
-            let death = self.port.trap.spot(self.from, &request);
-            let dead = || Err(LinkError::Failed("it is dead".into()));
-            match death {
+            let crash_point = self.port.trap.intercept(self.from, &request);
+            let dead = || Err(LinkError::Failed("the node has crashed".into()));
+            match crash_point {
                 None => self.wire.call(request, within).await,
-                Some(Death::Unheard) => {
-                    self.port.die(self.from);
+                Some(CrashPoint::Unreplicated) => {
+                    self.port.crash(self.from);
                     dead()
                 }
-                Some(Death::Heard) => {
-                    let told = self.wire.call(request, within).await;
-                    if told.is_ok() && self.port.trap.heard(self.from, self.to) {
-                        self.port.die(self.from);
+                Some(CrashPoint::Replicated) => {
+                    let sent = self.wire.call(request, within).await;
+                    if sent.is_ok() && self.port.trap.record_receipt(self.from, self.to) {
+                        self.port.crash(self.from);
                     }
-                    // That they have it is never known here.
+                    // The leader never sees the acknowledgement.
                     dead()
                 }
             }
@@ -163,11 +163,11 @@ impl Link for Strand {
 
 struct Member {
     cluster: Cluster,
-    port: Port,
+    port: TrappedLinks,
     _dir: tempfile::TempDir,
 }
 
-/// A founder and who has joined, by their ids. Each makes Raft's votes follow the members while it leads.
+/// The founder and the joined nodes, by id. Each reconciles Raft's voters with the members while it leads.
 struct Group {
     members: BTreeMap<u64, Member>,
     dead: BTreeSet<u64>,
@@ -178,82 +178,91 @@ struct Group {
 impl Group {
     async fn start(count: u64) -> Group {
         let (trap, dir) = (Arc::new(Trap::default()), tempfile::tempdir().unwrap());
-        let (port, vacant) = open(&trap, &dir).await;
-        let founder = vacant.init("group", me("n1", &port), Millis(1)).await.unwrap();
-        let token = JoinToken::generate(founder.authority());
+        let (port, uninitialized) = open(&trap, &dir).await;
+        let founder = uninitialized.init("group", me("n1", &port), Millis(1)).await.unwrap();
+        let token = JoinToken::generate(founder.ca_fingerprint());
         let (id, proof, at, expires_at) = (token.id, token.proof(), Millis(1), Millis(u64::MAX));
         let create = CreateToken { id, proof, role: Suffrage::Voter, uses: 99, expires_at, at };
         founder.propose(Command::CreateToken(create)).await.unwrap();
         let mut group = Group { members: BTreeMap::new(), dead: BTreeSet::new(), trap, token };
-        group.take(founder, port, dir);
+        group.add_member(founder, port, dir);
         for number in 2..=count {
             group.join(&format!("n{number}")).await;
-            group.votes(number as usize).await;
+            group.await_voters(number as usize).await;
         }
         group
     }
 
-    fn take(&mut self, cluster: Cluster, port: Port, dir: tempfile::TempDir) {
+    fn add_member(&mut self, cluster: Cluster, port: TrappedLinks, dir: tempfile::TempDir) {
         tokio::spawn(cluster.follow_members());
         let weak = cluster.downgrade();
-        port.links.on_join(Arc::new(Door::new(port.links.peers(), move || weak.upgrade(), || Millis(2))));
+        port.links.on_join(Arc::new(JoinServer::new(
+            port.links.peers(),
+            move || weak.upgrade(),
+            || Millis(2),
+        )));
         self.members.insert(cluster.node().0, Member { cluster, port, _dir: dir });
     }
 
-    /// A new node joins by one that does not lead; with what it can ask again.
+    /// Joins a new node through the newest live member. Returns the key and admission needed to repeat the request.
     async fn join(&mut self, name: &str) -> (pki::NodeKey, Admission) {
         let dir = tempfile::tempdir().unwrap();
-        let (port, vacant) = open(&self.trap, &dir).await;
-        let key = vacant.joining_key(&self.token.authority).unwrap();
-        let admission = self.ask(&me(name, &port), &key).await;
-        let cluster = vacant.join(admission.clone()).await.unwrap();
-        let NewMember { address, software, speaks, .. } = me(name, &port);
-        let start =
-            Start { incarnation: Incarnation(admission.node.0), address, software, speaks, at: Millis(2) };
+        let (port, uninitialized) = open(&self.trap, &dir).await;
+        let key = uninitialized.joining_key(&self.token.ca_fingerprint).unwrap();
+        let admission = self.request_join(&me(name, &port), &key).await;
+        let cluster = uninitialized.join(admission.clone()).await.unwrap();
+        let NewMember { address, software, max_version, .. } = me(name, &port);
+        let start = ProcessStart {
+            incarnation: Incarnation(admission.node.0),
+            address,
+            software,
+            max_version,
+            at: Millis(2),
+        };
         let incarnate = Command::Incarnate { node: admission.node, expected: Incarnation(0), start };
         self.propose(incarnate).await.unwrap();
-        self.take(cluster, port, dir);
+        self.add_member(cluster, port, dir);
         (key, admission)
     }
 
-    async fn ask(&self, me: &NewMember, key: &pki::NodeKey) -> Admission {
+    async fn request_join(&self, me: &NewMember, key: &pki::NodeKey) -> Admission {
         let applicant = Applicant { me, key, token: &self.token };
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let host =
                 self.living().last().map(|node| self.members[node].port.links.address().to_string()).unwrap();
-            match join::ask(&host, &applicant, WITHIN).await {
+            match join::request_admission(&host, &applicant, TIMEOUT).await {
                 Ok(admission) => return admission,
-                Err(error) => assert!(error.is_passing() && begun.elapsed() < WITHIN, "{error}"),
+                Err(error) => assert!(error.is_transient() && started.elapsed() < TIMEOUT, "{error}"),
             }
         }
     }
 
     fn living(&self) -> impl DoubleEndedIterator<Item = &u64> {
-        // The last one may be dead before the test has waited for that.
+        // The latest victim may have crashed before the test has waited for it.
         let victim = *self.trap.victim.borrow();
         self.members.keys().filter(move |node| !self.dead.contains(node) && Some(**node) != victim)
     }
 
-    /// Proposed by one that lives, again and again until something is known of it. Those that go are the last ones here:
-    /// whoever leads cuts them off before it could answer them.
+    /// Proposes `command` on the first live node, retrying until the outcome is known. The nodes that leave are always
+    /// the last ones, because the leader would disconnect them before it could respond.
     async fn propose(&self, command: Command) -> Result<Effect, Refusal> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let cluster = &self.members[self.living().next().unwrap()].cluster;
             match cluster.propose(command.clone()).await {
                 Ok(committed) => return Ok(committed.effect),
                 Err(ProposeError::Refused(refusal)) => return Err(refusal),
-                Err(ProposeError::NotLeader(_) | ProposeError::Unknown) if begun.elapsed() < WITHIN => {}
+                Err(ProposeError::NotLeader(_) | ProposeError::Unknown) if started.elapsed() < TIMEOUT => {}
                 Err(error) => panic!("{error}: {command:?}"),
             }
         }
     }
 
-    /// Until all that live go by one set of so many voters.
-    async fn votes(&self, count: usize) -> BTreeSet<NodeId> {
+    /// Waits until all live nodes agree on a single set of `count` voters, and returns it.
+    async fn await_voters(&self, count: usize) -> BTreeSet<NodeId> {
         let mut seen = BTreeSet::new();
-        eventually("votes that are changed wholly", || {
+        eventually("the voter change is complete", || {
             let status = |node: &u64| self.members[node].cluster.status();
             seen = self.living().map(|node| status(node).voter_sets).collect();
             let led = self.living().any(|node| status(node).role == Role::Leader);
@@ -264,27 +273,32 @@ impl Group {
         seen.pop_first().and_then(|mut sets| sets.pop()).unwrap()
     }
 
-    /// Whoever begins to change the votes dies of it, when it is to.
-    fn lie_in_wait(&self, death: Death) {
+    /// Arms the trap for the next leader that starts a change of voters.
+    fn arm_trap(&self, crash_point: CrashPoint) {
         let ends = self.living().map(|node| self.members[node].cluster.status().last_log);
-        self.trap.set(death, ends.flatten().max().unwrap(), self.living().copied().collect());
+        self.trap.arm(crash_point, ends.flatten().max().unwrap(), self.living().copied().collect());
     }
 
-    async fn leader_dies(&mut self) {
+    async fn await_leader_crash(&mut self) {
         let victim = self.trap.victim().await;
         self.dead.insert(victim);
     }
 
-    /// The dead come back, and agree with the others.
-    async fn return_of_the_dead(&mut self, voters: &BTreeSet<NodeId>) {
+    /// Reconnects the crashed nodes and checks that they converge with the others.
+    async fn revive_crashed(&mut self, voters: &BTreeSet<NodeId>) {
         self.trap.victim.send_replace(None);
         for node in std::mem::take(&mut self.dead) {
-            let Member { cluster, port: Port { links, credentials, .. }, .. } = &self.members[&node];
-            links.identify(credentials.get().unwrap()).unwrap();
+            let Member { cluster, port: TrappedLinks { links, credentials, .. }, .. } = &self.members[&node];
+            links.set_credentials(credentials.get().unwrap()).unwrap();
             let Identity { cluster: id, node, .. } = *cluster.identity();
-            links.attach(Attachment { id, node, roll: cluster.roll(), cluster: cluster.handler() });
+            links.attach(Attachment {
+                id,
+                node,
+                membership: cluster.membership(),
+                cluster: cluster.handler(),
+            });
         }
-        assert_eq!(&self.votes(voters.len()).await, voters);
+        assert_eq!(&self.await_voters(voters.len()).await, voters);
         let states = || self.living().map(|node| self.members[node].cluster.state());
         eventually("equal progress", || {
             states().map(|state| state.applied()).collect::<BTreeSet<_>>().len() == 1
@@ -302,9 +316,9 @@ impl Group {
     }
 }
 
-async fn open(trap: &Arc<Trap>, dir: &tempfile::TempDir) -> (Port, crate::Vacant) {
+async fn open(trap: &Arc<Trap>, dir: &tempfile::TempDir) -> (TrappedLinks, crate::Uninitialized) {
     let links = TlsLinks::bind(loopback(), &timing::CI).await.unwrap();
-    let port = Port { links, trap: trap.clone(), node: Arc::default(), credentials: Arc::default() };
+    let port = TrappedLinks { links, trap: trap.clone(), node: Arc::default(), credentials: Arc::default() };
     let options = Options {
         data_dir: dir.path().to_owned(),
         storage_key_file: None,
@@ -313,35 +327,37 @@ async fn open(trap: &Arc<Trap>, dir: &tempfile::TempDir) -> (Port, crate::Vacant
         timing: timing::CI,
         links: Arc::new(port.clone()),
     };
-    let Opened::Vacant(vacant) = Cluster::open(options).await.unwrap() else { panic!("a vacant one") };
-    (port, vacant)
+    let Opened::Uninitialized(uninitialized) = Cluster::open(options).await.unwrap() else {
+        panic!("expected an uninitialized node")
+    };
+    (port, uninitialized)
 }
 
-fn me(name: &str, port: &Port) -> NewMember {
+fn me(name: &str, port: &TrappedLinks) -> NewMember {
     let address = port.links.address().to_string();
-    NewMember { name: name.into(), address, software: "test".into(), speaks: speaks() }
+    NewMember { name: name.into(), address, software: "test".into(), max_version: supported_version() }
 }
 
 #[test]
 fn a_join_is_finished_by_the_next_leader() {
     run(async {
         let mut group = Group::start(3).await;
-        for (count, death) in [(4, Death::Unheard), (5, Death::Heard)] {
+        for (count, crash_point) in [(4, CrashPoint::Unreplicated), (5, CrashPoint::Replicated)] {
             let name = format!("n{count}");
-            group.lie_in_wait(death);
+            group.arm_trap(crash_point);
             let (key, admission) = group.join(&name).await;
-            group.leader_dies().await;
-            let voters = group.votes(count).await;
-            assert!(voters.contains(&admission.node), "{death:?}");
-            // The command again: it is the same member.
+            group.await_leader_crash().await;
+            let voters = group.await_voters(count).await;
+            assert!(voters.contains(&admission.node), "{crash_point:?}");
+            // A repeated join returns the same member.
             let me = NewMember {
                 name,
                 address: admission.me.address.clone(),
                 software: "test".into(),
-                speaks: speaks(),
+                max_version: supported_version(),
             };
-            assert_eq!(group.ask(&me, &key).await.node, admission.node, "{death:?}");
-            group.return_of_the_dead(&voters).await;
+            assert_eq!(group.request_join(&me, &key).await.node, admission.node, "{crash_point:?}");
+            group.revive_crashed(&voters).await;
         }
         group.stop().await;
     });
@@ -351,32 +367,32 @@ fn a_join_is_finished_by_the_next_leader() {
 fn a_removal_and_a_leave_are_finished_by_the_next_leader() {
     run(async {
         let mut group = Group::start(5).await;
-        // `members remove` of one that is gone for good.
+        // `members remove` of a permanently lost node.
         let gone = *group.living().last().unwrap();
         group.members[&gone].port.links.detach();
         group.dead.insert(gone);
-        group.lie_in_wait(Death::Heard);
+        group.arm_trap(CrashPoint::Replicated);
         let remove = |node| Command::RemoveMember { node: NodeId(node) };
-        // The answer may die with the leader.
+        // The response may be lost when the leader crashes.
         let _ = group.propose(remove(gone)).await;
-        group.leader_dies().await;
-        let voters = group.votes(4).await;
+        group.await_leader_crash().await;
+        let voters = group.await_voters(4).await;
         assert!(!voters.contains(&NodeId(gone)));
-        assert_eq!(group.propose(remove(gone)).await, Err(Refusal::UnknownNode), "the command again");
+        assert_eq!(group.propose(remove(gone)).await, Err(Refusal::UnknownNode), "the repeated command");
         group.dead.remove(&gone);
         group.members.remove(&gone).unwrap().cluster.shutdown().await;
-        group.return_of_the_dead(&voters).await;
+        group.revive_crashed(&voters).await;
 
-        // `leave`: the vote goes first, then the membership, which is one entry.
+        // `leave` first demotes the node, then removes it, which takes a single entry.
         let leaves = *group.living().last().unwrap();
         let resign = Command::SetSuffrage { node: NodeId(leaves), suffrage: Suffrage::Learner };
-        group.lie_in_wait(Death::Unheard);
+        group.arm_trap(CrashPoint::Unreplicated);
         let _ = group.propose(resign.clone()).await;
-        group.leader_dies().await;
-        let voters = group.votes(3).await;
+        group.await_leader_crash().await;
+        let voters = group.await_voters(3).await;
         assert!(!voters.contains(&NodeId(leaves)));
-        assert_eq!(group.propose(resign).await, Ok(Effect::Unchanged), "the command again");
-        group.return_of_the_dead(&voters).await;
+        assert_eq!(group.propose(resign).await, Ok(Effect::Unchanged), "the repeated command");
+        group.revive_crashed(&voters).await;
         assert_eq!(group.propose(remove(leaves)).await, Ok(Effect::Done));
         group.stop().await;
     });

@@ -1,12 +1,12 @@
-//! Raft and its links beside a busy control plane.
+//! Tests Raft and its links under control plane load.
 
-use super::super::{Ballot, Lane, Request};
+use super::super::{Lane, Request, RequestVote};
 use super::*;
 use crate::store::Vote;
 
-const LOOKED_AT_FOR: Duration = Duration::from_secs(3);
+const DURATION: Duration = Duration::from_secs(3);
 
-/// On one runtime for all, the same load makes a heartbeat take 80 ms at the median and 220 ms at most.
+/// On a single shared runtime, the same load delays heartbeats by 80 ms at the median and 220 ms at most.
 #[test]
 fn a_busy_control_plane_delays_no_heartbeat() {
     let build =
@@ -14,16 +14,16 @@ fn a_busy_control_plane_delays_no_heartbeat() {
     let (raft, control) = (build(), build());
     (0..64).for_each(|_| drop(control.spawn(work())));
     raft.block_on(async {
-        let three = Sites::start(3).await;
+        let three = TestCluster::start(3).await;
         three.connected(&three.ids()).await;
         let link = three.links(1).link(NodeId(2), &Peer::default(), Lane::Urgent).unwrap();
         let mut took = Vec::new();
-        let begun = Instant::now();
-        while begun.elapsed() < LOOKED_AT_FOR {
+        let started = Instant::now();
+        while started.elapsed() < DURATION {
             let vote = Vote { term: 0, node: 0, committed: false };
-            let ask = Request::PreVote(Ballot { vote, last: None, transfer: false, marked: false });
+            let request = Request::PreVote(RequestVote { vote, last: None, transfer: false, marked: false });
             let asked = Instant::now();
-            link.call(ask, Duration::from_secs(5)).await.unwrap();
+            link.call(request, Duration::from_secs(5)).await.unwrap();
             took.push(asked.elapsed());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -36,11 +36,11 @@ fn a_busy_control_plane_delays_no_heartbeat() {
     control.shutdown_background();
 }
 
-/// As an actor does it under many set-ups: a key exchange or a signature, again and again.
+/// Simulates an actor that sets up many tunnels, computing key exchanges and signatures continuously.
 async fn work() {
     loop {
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_millis(1) {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_millis(1) {
             std::hint::black_box(crypto::hash::sha256(&[&[0; 1024]]));
         }
         tokio::task::yield_now().await;

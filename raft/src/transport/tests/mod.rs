@@ -1,4 +1,4 @@
-//! Three members over TLS on loopback: real sockets, real certificates, real logs.
+//! Test fixture: a cluster over TLS on loopback, with real sockets, certificates and logs.
 
 mod cluster;
 mod failures;
@@ -17,45 +17,48 @@ use std::time::{Duration, Instant};
 use crypto::Secret;
 use ipsec::types::Millis;
 
-use super::{Attachment, LinkState, Links, Refused, TlsLinks};
+use super::{Attachment, LinkRefusal, LinkState, Links, TlsLinks};
 use crate::cluster::{Cluster, Opened, Options};
 use crate::metrics::Timings;
 use crate::pki::{Credentials, NodeKey};
 use crate::state::{
-    Authority, ClusterId, Command, CreateCluster, NewMember, NodeId, RotateCookieSecret, speaks,
+    Ca, ClusterId, Command, CreateCluster, NewMember, NodeId, RotateCookieSecret, supported_version,
 };
-use crate::store::credentials::Kept;
+use crate::store::credentials::StoredCredentials;
 use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::{self, DiskLog, Engine, Peer};
 use crate::types::Role;
 use crate::{pki, timing};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One member.
-struct Site {
+struct TestNode {
     cluster: Cluster,
     links: TlsLinks,
     credentials: Credentials,
     _dir: tempfile::TempDir,
 }
 
-/// All members; node ids are places plus one.
-struct Sites {
-    sites: Vec<Site>,
-    authority: Authority,
+/// All members. A node's id is its position plus one.
+struct TestCluster {
+    nodes: Vec<TestNode>,
+    ca: Ca,
 }
 
-impl Sites {
-    /// Members 1 to `count`, connected, with a leader and a replicated cluster.
-    async fn start(count: u64) -> Sites {
-        Sites::start_with(count, async |_, address| address).await
+impl TestCluster {
+    /// Starts members 1 to `count`, elects a leader, and commits `CreateCluster`.
+    async fn start(count: u64) -> TestCluster {
+        TestCluster::start_with(count, async |_, address| address).await
     }
 
-    /// `reached` tells at which address the others look for a node.
-    async fn start_with(count: u64, mut reached: impl AsyncFnMut(u64, SocketAddr) -> SocketAddr) -> Sites {
-        let authority = pki::found(CLUSTER).unwrap();
+    /// Like `start`; `advertise` maps each node's listening address to the address that its peers dial.
+    async fn start_with(
+        count: u64,
+        mut advertise: impl AsyncFnMut(u64, SocketAddr) -> SocketAddr,
+    ) -> TestCluster {
+        let ca = pki::create_ca(CLUSTER).unwrap();
         let mut bound = Vec::new();
         for id in 1..=count {
             let links = TlsLinks::bind(loopback(), &timing::CI).await.unwrap();
@@ -63,36 +66,36 @@ impl Sites {
         }
         let mut members = BTreeMap::new();
         for (id, links) in &bound {
-            members.insert(NodeId(*id), peer(*id, reached(*id, links.address()).await));
+            members.insert(NodeId(*id), peer(*id, advertise(*id, links.address()).await));
         }
-        let mut sites = Vec::new();
+        let mut nodes = Vec::new();
         for (id, links) in bound {
             let me = members[&NodeId(id)].clone();
-            sites.push(Site::open(id, me, links, credentials(&authority, CLUSTER, id)).await);
+            nodes.push(TestNode::open(id, me, links, credentials(&ca, CLUSTER, id)).await);
         }
-        sites[0].cluster.inner.raft.initialize(members).await.unwrap();
-        let sites = Sites { sites, authority };
-        sites.first().propose(create(&sites)).await.unwrap();
-        sites
+        nodes[0].cluster.inner.raft.initialize(members).await.unwrap();
+        let nodes = TestCluster { nodes, ca };
+        nodes.first().propose(create(&nodes)).await.unwrap();
+        nodes
     }
 
     fn first(&self) -> &Cluster {
-        &self.sites[0].cluster
+        &self.nodes[0].cluster
     }
 
     fn node(&self, id: u64) -> &Cluster {
-        &self.sites[id as usize - 1].cluster
+        &self.nodes[id as usize - 1].cluster
     }
 
     fn links(&self, id: u64) -> &TlsLinks {
-        &self.sites[id as usize - 1].links
+        &self.nodes[id as usize - 1].links
     }
 
     fn ids(&self) -> Vec<u64> {
-        (1..=self.sites.len() as u64).collect()
+        (1..=self.nodes.len() as u64).collect()
     }
 
-    /// What `a` sees of `b`.
+    /// Returns the state of the link from `a` to `b`.
     fn state(&self, a: u64, b: u64) -> Option<LinkState> {
         self.links(a).peers().borrow().get(&NodeId(b)).map(|link| link.state)
     }
@@ -105,7 +108,7 @@ impl Sites {
         .await;
     }
 
-    /// The one among `ids` that the others of them follow.
+    /// Waits until all of `ids` agree on a leader among them, and returns it.
     async fn leader_among(&self, ids: &[u64]) -> u64 {
         let mut found = None;
         eventually("a leader", || {
@@ -118,10 +121,10 @@ impl Sites {
         found.unwrap()
     }
 
-    /// Waits until all are equally far. Nodes that are so have equal states at any time (I10).
-    async fn alike(&self) {
+    /// Waits until all nodes have applied the same index, checking that equal indices have equal states (I10).
+    async fn converged(&self) {
         eventually("equal progress", || {
-            let states = self.sites.iter().map(|site| site.cluster.state());
+            let states = self.nodes.iter().map(|site| site.cluster.state());
             let mut digests: BTreeMap<u64, BTreeSet<_>> = BTreeMap::new();
             for state in states {
                 digests.entry(state.applied()).or_default().insert(state.digest());
@@ -134,31 +137,31 @@ impl Sites {
         .await;
     }
 
-    /// Like the death of its process, for the others: all its sockets are gone.
-    fn cut(&self, id: u64) {
+    /// Closes all sockets of a node, which looks like a process exit to its peers.
+    fn disconnect(&self, id: u64) {
         self.links(id).detach();
     }
 
-    fn mend(&self, id: u64) {
-        let Site { cluster, links, credentials, .. } = &self.sites[id as usize - 1];
-        links.identify(credentials).unwrap();
+    fn reconnect(&self, id: u64) {
+        let TestNode { cluster, links, credentials, .. } = &self.nodes[id as usize - 1];
+        links.set_credentials(credentials).unwrap();
         let Identity { cluster: cluster_id, node, .. } = *cluster.identity();
-        let (roll, weak) = (cluster.roll(), cluster.handler());
-        links.attach(Attachment { id: cluster_id, node, roll, cluster: weak });
+        let (membership, weak) = (cluster.membership(), cluster.handler());
+        links.attach(Attachment { id: cluster_id, node, membership, cluster: weak });
     }
 
     async fn stop(self) {
-        for site in self.sites {
+        for site in self.nodes {
             site.cluster.shutdown().await;
         }
     }
 }
 
-impl Site {
-    async fn open(id: u64, me: Peer, links: TlsLinks, credentials: Credentials) -> Site {
+impl TestNode {
+    async fn open(id: u64, me: Peer, links: TlsLinks, credentials: Credentials) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
-        begin_log(dir.path(), id, &me, &credentials);
-        links.identify(&credentials).unwrap();
+        create_log(dir.path(), id, &me, &credentials);
+        links.set_credentials(&credentials).unwrap();
         let options = Options {
             data_dir: dir.path().to_owned(),
             storage_key_file: None,
@@ -168,13 +171,13 @@ impl Site {
             links: Arc::new(links.clone()),
         };
         let Opened::Member(cluster) = Cluster::open(options).await.unwrap() else { panic!("a member") };
-        Site { cluster, links, credentials, _dir: dir }
+        TestNode { cluster, links, credentials, _dir: dir }
     }
 }
 
-/// An empty log of a member: all three begin together here, where otherwise one founds and the others join.
-fn begin_log(dir: &std::path::Path, id: u64, me: &Peer, credentials: &Credentials) {
-    let held = DataDir::take(dir, None).unwrap();
+/// Creates a member's empty log. Here all nodes start together, instead of one founding and the others joining.
+fn create_log(dir: &std::path::Path, id: u64, me: &Peer, credentials: &Credentials) {
+    let data_dir = DataDir::acquire(dir, None).unwrap();
     let mut identity = Identity {
         cluster: CLUSTER,
         cluster_name: "three".into(),
@@ -182,18 +185,18 @@ fn begin_log(dir: &std::path::Path, id: u64, me: &Peer, credentials: &Credential
         me: me.clone(),
         phase: Phase::Founding,
     };
-    let vault = Arc::new(held.bind(&identity).unwrap());
-    let kept = Kept { credentials: credentials.clone(), authority_key: None };
-    store::credentials::save(&held, &vault, &kept).unwrap();
-    drop(DiskLog::open(&held, &identity, vault, Arc::new(Timings::default()), Engine::Wal).unwrap());
+    let keyring = Arc::new(data_dir.bind(&identity).unwrap());
+    let stored = StoredCredentials { credentials: credentials.clone(), ca_key: None };
+    store::credentials::save(&data_dir, &keyring, &stored).unwrap();
+    drop(DiskLog::open(&data_dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal).unwrap());
     identity.phase = Phase::Member;
-    held.bind(&identity).unwrap();
+    data_dir.bind(&identity).unwrap();
 }
 
-fn credentials(authority: &Authority, cluster: ClusterId, id: u64) -> Credentials {
+fn credentials(ca: &Ca, cluster: ClusterId, id: u64) -> Credentials {
     let key = NodeKey::generate().unwrap();
-    let certificate = pki::issue(cluster, authority, NodeId(id), &key.public()).unwrap();
-    Credentials { authority: authority.certificate.clone(), certificate, key: key.to_pkcs8() }
+    let certificate = pki::issue(cluster, ca, NodeId(id), &key.public()).unwrap();
+    Credentials { ca_certificate: ca.certificate.clone(), certificate, key: key.to_pkcs8() }
 }
 
 fn peer(id: u64, address: SocketAddr) -> Peer {
@@ -204,34 +207,34 @@ fn loopback() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
-fn create(sites: &Sites) -> Command {
-    let founder_as = NewMember {
+fn create(sites: &TestCluster) -> Command {
+    let founder_member = NewMember {
         name: "n1".into(),
         address: sites.links(1).address().to_string(),
         software: "test".into(),
-        speaks: speaks(),
+        max_version: supported_version(),
     };
     Command::CreateCluster(CreateCluster {
         name: "three".into(),
         id: CLUSTER,
         founder: NodeId(1),
-        founder_as,
-        founder_key: sites.sites[0].credentials.subject().unwrap().key,
-        authority: sites.authority.clone(),
+        founder_member,
+        founder_key: sites.nodes[0].credentials.subject().unwrap().key,
+        ca: sites.ca.clone(),
         at: Millis(1),
     })
 }
 
-/// Counts when `version` is the current one.
+/// Returns a command that succeeds only if `version` is the current cookie version.
 fn rotate(version: u32) -> Command {
     let secret = Secret::from([version as u8; 32]);
     Command::RotateCookieSecret(RotateCookieSecret { expected_version: version, secret, at: Millis(1) })
 }
 
 async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < WITHIN, "{what}: not within {WITHIN:?}");
+        assert!(started.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Who has no business here is refused, counted, and harms nobody.
+//! Tests that unauthorized peers are refused and counted, and do not disturb the cluster.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,8 +10,8 @@ use super::super::message::{Body, Frame, Hello, Nothing, Welcome};
 use super::super::tls::{ALPN_MEMBER, VERSION};
 use super::*;
 
-/// Comes in as `says` with these credentials; the answer to its greeting.
-async fn come(
+/// Connects with `credentials` and sends `hello`. Returns the stream and the response.
+async fn connect_as(
     to: &TlsLinks,
     node: u64,
     credentials: &Credentials,
@@ -21,18 +21,26 @@ async fn come(
     let tcp = TcpStream::connect(to.address()).await.map_err(|error| error.to_string())?;
     let connect = TlsConnector::from(config).connect(pki::server_name(CLUSTER, NodeId(node)), tcp);
     let mut stream = connect.await.map_err(|error| error.to_string())?;
-    let octets = frame::encode(Frame::new(0, Body::Hello(hello)), GREETING_LEN_MAX).unwrap();
-    stream.write_all(octets.as_bytes()).await.map_err(|error| error.to_string())?;
+    let bytes = frame::encode(Frame::new(0, Body::Hello(hello)), GREETING_LEN_MAX).unwrap();
+    stream.write_all(bytes.as_bytes()).await.map_err(|error| error.to_string())?;
     let (_, body) = frame::read(&mut stream, GREETING_LEN_MAX).await.map_err(|error| error.to_string())?;
     Ok((stream, body))
 }
 
 fn hello(from: u64, to: u64) -> Hello {
     let cluster = CLUSTER.0.to_vec();
-    Hello { speaks_min: VERSION, speaks_max: VERSION, cluster, from, to, lane: 1, speaks: speaks() }
+    Hello {
+        speaks_min: VERSION,
+        speaks_max: VERSION,
+        cluster,
+        from,
+        to,
+        lane: 1,
+        speaks: supported_version(),
+    }
 }
 
-/// Whether a connection that was welcome is served still.
+/// Returns whether an admitted connection still responds to pings.
 async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
     let ping = frame::encode(Frame::new(1, Body::Ping(Nothing {})), GREETING_LEN_MAX).unwrap();
     stream.write_all(ping.as_bytes()).await.is_ok()
@@ -40,139 +48,148 @@ async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
 }
 
 #[test]
-fn a_roll_cuts_off_who_has_gone_and_not_who_is_yet_to_come() {
+fn membership_change_disconnects_removed_but_not_future_members() {
     run(async {
-        let one = Sites::start(1).await;
-        let (links, later) = (one.links(1), credentials(&one.authority, CLUSTER, 77));
-        let (rolls, roll) = tokio::sync::watch::channel(Arc::default());
-        links.attach(Attachment { id: CLUSTER, node: NodeId(1), roll, cluster: one.first().handler() });
-        let (mut stream, _) = come(links, 1, &later, hello(77, 1)).await.unwrap();
+        let one = TestCluster::start(1).await;
+        let (links, later) = (one.links(1), credentials(&one.ca, CLUSTER, 77));
+        let (memberships, membership) = tokio::sync::watch::channel(Arc::default());
+        links.attach(Attachment { id: CLUSTER, node: NodeId(1), membership, cluster: one.first().handler() });
+        let (mut stream, _) = connect_as(links, 1, &later, hello(77, 1)).await.unwrap();
         assert!(is_served(&mut stream).await);
         for (named, served) in [(5, true), (77, true), (6, false)] {
-            rolls.send_replace(Arc::new([1, named].map(|id| (NodeId(id), peer(id, loopback()))).into()));
-            eventually("the roll is followed", || one.state(1, named).is_some()).await;
-            // An answer may be on its way when the connection is cut.
+            memberships
+                .send_replace(Arc::new([1, named].map(|id| (NodeId(id), peer(id, loopback()))).into()));
+            eventually("the membership is applied", || one.state(1, named).is_some()).await;
+            // A response may be in flight when the connection is closed.
             let mut answers = 0;
             while answers < 20 && is_served(&mut stream).await {
                 answers += 1;
             }
-            assert_eq!(answers == 20, served, "after the roll with {named}");
+            assert_eq!(answers == 20, served, "after the membership with node {named}");
         }
         one.stop().await;
     });
 }
 
 #[test]
-fn who_does_not_belong_is_told_why() {
+fn refused_peer_receives_reason() {
     run(async {
-        let three = Sites::start(3).await;
+        let three = TestCluster::start(3).await;
         three.connected(&three.ids()).await;
         for version in 0..4 {
             three.first().propose(rotate(version)).await.unwrap();
         }
         let to = three.links(1);
-        let of = |id| credentials(&three.authority, CLUSTER, id);
+        let of = |id| credentials(&three.ca, CLUSTER, id);
         let foreign = ClusterId([8; 16]);
         let cases = [
-            (of(4), hello(4, 1), Refused::NotMember, "is no member any more"),
-            (of(2), hello(3, 1), Refused::OtherNode, "its certificate is for node 2"),
-            (of(2), hello(2, 3), Refused::OtherNode, "looks for node 3"),
-            (of(1), hello(1, 1), Refused::OtherNode, "this is node 1"),
+            (of(4), hello(4, 1), LinkRefusal::NotMember, "is no member any more"),
+            (of(2), hello(3, 1), LinkRefusal::OtherNode, "its certificate is for node 2"),
+            (of(2), hello(2, 3), LinkRefusal::OtherNode, "dialled node 3"),
+            (of(1), hello(1, 1), LinkRefusal::OtherNode, "this is node 1"),
             (
                 of(2),
                 Hello { speaks_min: 2, speaks_max: 9, ..hello(2, 1) },
-                Refused::Greeting,
+                LinkRefusal::Greeting,
                 "versions 2 to 9",
             ),
-            (of(2), Hello { lane: 9, ..hello(2, 1) }, Refused::Greeting, "no lane 9"),
+            (of(2), Hello { lane: 9, ..hello(2, 1) }, LinkRefusal::Greeting, "unknown lane 9"),
             (
                 of(2),
                 Hello { speaks: 0, ..hello(2, 1) },
-                Refused::TooOld,
-                "speaks cluster version 0, and 1 is",
+                LinkRefusal::TooOld,
+                "supports cluster version 0, but the cluster is at version 1",
             ),
             (
                 of(2),
                 Hello { cluster: foreign.0.to_vec(), ..hello(2, 1) },
-                Refused::OtherCluster,
+                LinkRefusal::OtherCluster,
                 "belongs to cluster",
             ),
         ];
         for (credentials, hello, reason, why) in cases {
             let before = to.counters().refused(reason);
-            let answer = come(to, 1, &credentials, hello.clone()).await;
-            let Ok((_, Body::Refused(said))) = answer else { panic!("{hello:?}: {answer:?}") };
-            assert!(said.contains(why), "{hello:?}: {said}");
-            eventually("it is counted", || to.counters().refused(reason) == before + 1).await;
+            let answer = connect_as(to, 1, &credentials, hello.clone()).await;
+            let Ok((_, Body::Refused(text))) = answer else { panic!("{hello:?}: {answer:?}") };
+            assert!(text.contains(why), "{hello:?}: {text}");
+            eventually("the refusal is counted", || to.counters().refused(reason) == before + 1).await;
         }
-        // It joins where this node has not got to yet, and may be the one to tell it of that.
-        let answer = come(to, 1, &of(77), hello(77, 1)).await;
+        // The peer joined at an index that this node has not applied yet, and may be the one to replicate it.
+        let answer = connect_as(to, 1, &of(77), hello(77, 1)).await;
         assert!(matches!(answer, Ok((_, Body::Welcome(_)))), "{answer:?}");
-        three.alike().await;
-        // Signed by the cluster, for the first node, but not the key that this one joined with.
-        let answer = come(three.links(2), 2, &of(1), hello(1, 2)).await;
-        let Ok((_, Body::Refused(said))) = answer else { panic!("{answer:?}") };
-        assert!(said.contains("another key"), "{said}");
-        eventually("it is counted", || three.links(2).counters().refused(Refused::OtherKey) == 1).await;
+        three.converged().await;
+        // The cluster CA signed this certificate for node 1, but node 1 joined with another key.
+        let answer = connect_as(three.links(2), 2, &of(1), hello(1, 2)).await;
+        let Ok((_, Body::Refused(text))) = answer else { panic!("{answer:?}") };
+        assert!(text.contains("another key"), "{text}");
+        eventually("the refusal is counted", || {
+            three.links(2).counters().refused(LinkRefusal::OtherKey) == 1
+        })
+        .await;
         three.stop().await;
     });
 }
 
 #[test]
-fn what_is_not_signed_by_the_cluster_does_not_get_to_speak() {
+fn foreign_certificate_fails_handshake() {
     run(async {
-        let three = Sites::start(3).await;
+        let three = TestCluster::start(3).await;
         let to = three.links(1);
-        let other = pki::found(CLUSTER).unwrap();
+        let other = pki::create_ca(CLUSTER).unwrap();
         let theirs = credentials(&other, CLUSTER, 2);
-        // It trusts us, and shows what another authority has signed; or what ours has signed into another cluster.
-        let forged = Credentials { authority: three.authority.certificate.clone(), ..theirs };
-        let foreign = credentials(&three.authority, ClusterId([8; 16]), 2);
-        for (count, shown) in [forged, foreign].iter().enumerate() {
-            let refused = come(to, 1, shown, hello(2, 1)).await;
+        // The client trusts the cluster CA, but its certificate is from another CA or for another cluster.
+        let forged = Credentials { ca_certificate: three.ca.certificate.clone(), ..theirs };
+        let foreign = credentials(&three.ca, ClusterId([8; 16]), 2);
+        for (count, presented) in [forged, foreign].iter().enumerate() {
+            let refused = connect_as(to, 1, presented, hello(2, 1)).await;
             assert!(refused.is_err(), "{refused:?}");
-            eventually("it is counted", || to.counters().refused(Refused::Handshake) > count as u64).await;
+            eventually("the refusal is counted", || {
+                to.counters().refused(LinkRefusal::Handshake) > count as u64
+            })
+            .await;
         }
         three.stop().await;
     });
 }
 
 #[test]
-fn garbage_is_counted_and_harms_nobody() {
+fn garbage_is_counted_and_harmless() {
     run(async {
-        let three = Sites::start(3).await;
+        let three = TestCluster::start(3).await;
         three.connected(&three.ids()).await;
         let to = three.links(1);
         let plain: [&[u8]; 4] = [b"GET / HTTP/1.1\r\n\r\n", &[0x16; 4096], &[0; 9], &[0xff; 100_000]];
-        for octets in plain {
-            let before = to.counters().refused(Refused::Handshake);
+        for bytes in plain {
+            let before = to.counters().refused(LinkRefusal::Handshake);
             let mut tcp = TcpStream::connect(to.address()).await.unwrap();
-            // It may be cut off before all is written.
-            let _ = tcp.write_all(octets).await;
+            // The connection may be closed before everything is written.
+            let _ = tcp.write_all(bytes).await;
             let _ = tcp.shutdown().await;
             let _ = tcp.read(&mut [0; 64]).await;
-            eventually("it is counted", || to.counters().refused(Refused::Handshake) > before).await;
+            eventually("the refusal is counted", || to.counters().refused(LinkRefusal::Handshake) > before)
+                .await;
         }
-        let good = credentials(&three.authority, CLUSTER, 2);
+        let good = credentials(&three.ca, CLUSTER, 2);
         let frames: [&[u8]; 4] = [
-            // 4 GiB are announced.
+            // Announces a length of 4 GiB.
             &[0xff, 0xff, 0xff, 0xff, 1, 2, 3],
             &[0, 0, 0, 3, 0xff, 0xff, 0xff],
             &[0, 0, 0, 0],
-            // An answer where requests belong.
+            // A response instead of a request.
             &[0, 0, 0, 4, 0x08, 0x01, 0x32, 0x00],
         ];
-        for octets in frames {
-            let before = to.counters().refused(Refused::Frame);
-            let (mut stream, body) = come(to, 1, &good, hello(2, 1)).await.unwrap();
+        for bytes in frames {
+            let before = to.counters().refused(LinkRefusal::Frame);
+            let (mut stream, body) = connect_as(to, 1, &good, hello(2, 1)).await.unwrap();
             assert_eq!(body, Body::Welcome(Welcome { version: VERSION }));
-            stream.write_all(octets).await.unwrap();
-            eventually("it is counted", || to.counters().refused(Refused::Frame) == before + 1).await;
+            stream.write_all(bytes).await.unwrap();
+            eventually("the refusal is counted", || to.counters().refused(LinkRefusal::Frame) == before + 1)
+                .await;
         }
-        // Those that were replaced by the intruder's are back.
+        // The connections that the test client displaced are re-established.
         three.connected(&three.ids()).await;
         three.node(2).propose(rotate(0)).await.unwrap();
-        three.alike().await;
+        three.converged().await;
         three.stop().await;
     });
 }

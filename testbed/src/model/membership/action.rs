@@ -1,4 +1,4 @@
-//! The steps, and how a run is told.
+//! The model's actions and their descriptions in a counterexample.
 
 use std::fmt;
 
@@ -10,33 +10,35 @@ use super::state::Change;
 pub enum Action {
     Tick,
     Acknowledge(Node),
-    Promise(Node),
-    Begin(Change),
-    Finish,
+    GrantFence(Node),
+    BeginChange(Change),
+    FinishChange,
     Store(Node),
-    Take(usize),
+    TakeOver(usize),
 }
 
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |node: Node| ["the owner", "voter 1", "voter 2", "the newcomer"][node];
+        let name = |node: Node| ["the owner", "voter 1", "voter 2", "the new node"][node];
         match *self {
             Action::Tick => write!(f, "time passes"),
             Action::Acknowledge(node) => write!(f, "{} acknowledges a probe of the owner", name(node)),
-            Action::Promise(node) => write!(f, "{} promises to do so no more", name(node)),
-            Action::Begin(Change::Join) => write!(f, "a change begins: the newcomer shall vote"),
-            Action::Begin(Change::Leave) => write!(f, "a change begins: voter 2 shall vote no more"),
-            Action::Begin(Change::Swap) => {
-                write!(f, "a change begins: the newcomer shall vote, voter 2 no more")
+            Action::GrantFence(node) => write!(f, "{} grants a fence against the owner", name(node)),
+            Action::BeginChange(Change::Join) => write!(f, "a change begins: add the new node as a voter"),
+            Action::BeginChange(Change::Leave) => write!(f, "a change begins: remove voter 2"),
+            Action::BeginChange(Change::Swap) => {
+                write!(f, "a change begins: add the new node as a voter, remove voter 2")
             }
-            Action::Begin(Change::Replace) => {
-                write!(f, "a change begins: the newcomer comes under the name of voter 2")
+            Action::BeginChange(Change::Replace) => {
+                write!(f, "a change begins: the new node replaces voter 2 under its name")
             }
-            Action::Begin(Change::Demote) => write!(f, "a change begins: the owner shall vote no more"),
-            Action::Finish => write!(f, "the old voters and the new have agreed: the new ones alone"),
-            Action::Store(node) => write!(f, "{} goes by the next entry about voters", name(node)),
-            Action::Take(entry) => {
-                write!(f, "commit: the segment taken, by promises that were counted by entry {entry}")
+            Action::BeginChange(Change::Demote) => write!(f, "a change begins: demote the owner"),
+            Action::FinishChange => {
+                write!(f, "the joint configuration is committed: only the new voters remain")
+            }
+            Action::Store(node) => write!(f, "{} adopts the next membership entry", name(node)),
+            Action::TakeOver(entry) => {
+                write!(f, "commit: the segment is taken over, with fence grants counted under entry {entry}")
             }
         }
     }
@@ -46,6 +48,6 @@ impl fmt::Display for Bounds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Bounds { changes } = *self;
         let plural = if changes == 1 { "" } else { "s" };
-        write!(f, "3 voters, 1 newcomer, {changes} change{plural} of voters")
+        write!(f, "3 voters, 1 new node, {changes} voter change{plural}")
     }
 }

@@ -1,22 +1,22 @@
-//! The model of leases while the voters change: joins, leaves, and a node that comes back as another one.
+//! The model of leases during voter changes: joins, leaves, and a node that returns under a new ID.
 //!
 //! ```text
-//!   entry 0     entry 1          entry 2          in the log; each node goes by the last one that it has, committed or not
+//!   entry 0     entry 1          entry 2          in the log; each node uses the last one that it has, committed or not
 //!   {0 1 2} ──> {0 1 2}{0 1 3} ─> {0 1 3}
 //!      │              └ a majority of each        the next entry is written when this one is committed
-//!      └ the owner may be here still: its lease rests on 0 and 2, while others count promises of 1 and 3
+//!      └ the owner may still be here: its lease rests on 0 and 2, while others count fence grants from 1 and 3
 //! ```
 //!
-//! `takeover` has three voters for ever; here they change, and what it shows (restarts, pardons, epochs) is left out. One
-//! node is watched: it owns a segment, and has not applied its loss for as long as that is possible, which is the worst that
-//! it can do. For the same reason no voter has: that they refuse an owner that is behind only helps.
+//! `takeover` has three fixed voters. Here they change, and its other aspects (restarts, unfencing, epochs) are
+//! omitted. The model follows one node that owns a segment and delays applying its loss for as long as possible, which
+//! is the worst case. For the same reason no voter has applied the loss: refusing a lagging owner would only help.
 //!
-//! An answer takes no time, since a late one only shortens the lease. Any node may believe to lead and count promises by
-//! any entry that there is, however old, and its `Assign` may be committed at any later time.
+//! Acknowledgements are instantaneous, because a late one only shortens the lease. Any node may consider itself leader
+//! and count fence grants under any existing entry, however old, and its `Assign` may be committed at any later time.
 //!
-//! Raft itself is not modelled, but what it gives: an entry about voters is committed by majorities of its own sets, before
-//! the next is written. An entry that a deposed leader alone has is older than those that others wrote since, whatever its
-//! index: `raft::state::VotersAt` orders them as Raft does.
+//! Raft itself is not modelled, only its guarantee: a membership entry is committed by majorities of its own sets
+//! before the next is written. An entry that only a deposed leader has is older than those that others wrote since,
+//! regardless of its index: `raft::state::VotersAt` orders them as Raft does.
 
 mod action;
 mod rules;
@@ -30,10 +30,10 @@ use super::lease::Age;
 use super::takeover::SILENT;
 use super::variants::Rule;
 
-/// How far the exploration goes.
+/// The bounds of the exploration.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Of the voters.
+    /// Number of voter changes.
     pub changes: usize,
 }
 
@@ -47,14 +47,14 @@ impl Membership {
     fn changes(&self, state: &State, actions: &mut Vec<Action>) {
         let Some(last) = state.entries.last() else { return };
         if self.finished(state).is_some() {
-            actions.push(Action::Finish);
+            actions.push(Action::FinishChange);
         }
         let committed = state.committed() + 1 == state.entries.len();
         if last.is_joint() || !committed || state.entries.len() > 2 * self.bounds.changes {
             return;
         }
-        let news = Change::ALL.into_iter().filter(|change| change.of(last.old) != last.old);
-        actions.extend(news.map(Action::Begin));
+        let effective = Change::ALL.into_iter().filter(|change| change.apply_to(last.old) != last.old);
+        actions.extend(effective.map(Action::BeginChange));
     }
 }
 
@@ -63,7 +63,7 @@ impl Model for Membership {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let process = Process { entry: 0, acknowledged: Age::OLD, promised: false };
+        let process = Process { entry: 0, acknowledged: Age::OLD, fence_granted: false };
         let voters = Set(0b0111);
         vec![State {
             entries: vec![Entry { old: voters, new: voters, since: Age::OLD }],
@@ -81,19 +81,19 @@ impl Model for Membership {
             if process.entry + 1 < state.entries.len() {
                 actions.push(Action::Store(node));
             }
-            if node == OWNER || !self.matters(state, node) {
+            if node == OWNER || !self.participates(state, node) {
                 continue;
             }
             if self.acknowledges(state, node) {
                 actions.push(Action::Acknowledge(node));
             }
-            if !process.promised && state.taken.is_none() {
-                actions.push(Action::Promise(node));
+            if !process.fence_granted && state.taken.is_none() {
+                actions.push(Action::GrantFence(node));
             }
         }
         if state.taken.is_none() {
             let entries = 0..state.entries.len();
-            actions.extend(entries.filter(|&entry| self.may_take(state, entry)).map(Action::Take));
+            actions.extend(entries.filter(|&entry| self.may_take_over(state, entry)).map(Action::TakeOver));
         }
     }
 
@@ -102,20 +102,20 @@ impl Model for Membership {
         match action {
             Action::Tick => state.tick(),
             Action::Acknowledge(node) => state.nodes[node].acknowledged = Age::NOW,
-            Action::Promise(node) => state.nodes[node].promised = true,
-            Action::Begin(change) => {
+            Action::GrantFence(node) => state.nodes[node].fence_granted = true,
+            Action::BeginChange(change) => {
                 let old = state.entries.last()?.new;
-                state.entries.push(Entry { old, new: change.of(old), since: Age::NOW });
+                state.entries.push(Entry { old, new: change.apply_to(old), since: Age::NOW });
                 state.replaced |= change == Change::Replace;
             }
-            Action::Finish => state.entries.push(self.finished(last)?),
+            Action::FinishChange => state.entries.push(self.finished(last)?),
             Action::Store(node) => state.nodes[node].entry += 1,
-            Action::Take(_) => state.taken = Some(state.committed()),
+            Action::TakeOver(_) => state.taken = Some(state.committed()),
         }
         if self.renews(&state) {
             state.lease = state.lease.min(self.lease(&state));
         }
-        self.forget_what_is_void(&mut state);
+        self.normalize(&mut state);
         (state != *last).then_some(state)
     }
 
@@ -124,15 +124,16 @@ impl Model for Membership {
             Property::always(SILENT, |_, state: &State| {
                 state.taken.is_none() || !state.lease.is_within_lease()
             }),
-            Property::sometimes("an owner goes on under new voters alone", |_, state: &State| {
+            Property::sometimes("an owner keeps its lease under the new voters alone", |_, state: &State| {
                 state.nodes[OWNER].entry == 2 && state.lease == Age::NOW && state.entries[2].since == Age::OLD
             }),
-            Property::sometimes("a segment is taken while the voters change", |_, state: &State| {
+            Property::sometimes("a segment is taken over during a voter change", |_, state: &State| {
                 state.taken == Some(1)
             }),
-            Property::sometimes("a segment is taken by promises of new voters", |_, state: &State| {
-                state.taken == Some(2) && state.nodes[state::NEWCOMER].promised
-            }),
+            Property::sometimes(
+                "a segment is taken over with fence grants from new voters",
+                |_, state: &State| state.taken == Some(2) && state.nodes[state::NEW_NODE].fence_granted,
+            ),
         ]
     }
 }

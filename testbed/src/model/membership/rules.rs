@@ -1,89 +1,92 @@
-//! The rules: which acknowledgements make a lease, which promises an `Assign` may lean on.
+//! The rules: which acknowledgements form a lease, and which fence grants justify an `Assign`.
 //!
-//! Each condition that a variant leaves out names its rule beside it.
+//! Each condition that a variant disables is marked with its `Rule`.
 
 use super::super::lease::Age;
 use super::super::log::Node;
 use super::super::variants::Rule;
 use super::Membership;
-use super::state::{Entry, LEAVER, NEWCOMER, OWNER, Set, State};
+use super::state::{Entry, LEAVER, NEW_NODE, OWNER, Set, State};
 
 impl Membership {
-    fn holds(&self, rule: Rule) -> bool {
+    fn is_enabled(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
 
-    /// A voter that has not promised acknowledges an owner that goes by voters at least as new as its own.
+    /// A voter that has not granted a fence acknowledges an owner whose membership entry is at least as new as its own.
     pub fn acknowledges(&self, state: &State, node: Node) -> bool {
         let process = &state.nodes[node];
-        let knows = state.nodes[OWNER].entry >= process.entry || !self.holds(Rule::VotersInClaim);
-        !process.promised && knows
+        let up_to_date = state.nodes[OWNER].entry >= process.entry || !self.is_enabled(Rule::VotersInClaim);
+        !process.fence_granted && up_to_date
     }
 
-    /// Since when a majority stands behind the owner, in each set of the voters that it goes by.
+    /// Returns the age of the owner's lease, which needs a majority in each voter set of the owner's entry.
     pub fn lease(&self, state: &State) -> Age {
         let entry = state.entries[state.nodes[OWNER].entry];
         let since = |set: Set| {
-            let counts = |node: Node| set.holds(node) || !self.holds(Rule::VotersAcknowledge);
+            let counts = |node: Node| set.contains(node) || !self.is_enabled(Rule::VotersAcknowledge);
             let sent = |node: Node| if node == OWNER { Age::NOW } else { state.nodes[node].acknowledged };
             let mut sent: Vec<Age> = (0..super::state::NODES).filter(|&it| counts(it)).map(sent).collect();
             sent.sort_unstable();
             sent.get(set.majority() - 1).copied().unwrap_or(Age::OLD)
         };
-        match self.holds(Rule::LeaseFromEachSet) {
+        match self.is_enabled(Rule::LeaseFromEachSet) {
             true => since(entry.old).max(since(entry.new)),
             false => since(entry.old),
         }
     }
 
-    /// The owner has the entries that were committed behind its loss, but not that loss: it may apply late.
+    /// Returns whether the owner renews its lease. It may store entries committed after its loss before it applies the
+    /// loss.
     pub fn renews(&self, state: &State) -> bool {
-        let knows = |taken: usize| state.nodes[OWNER].entry > taken + 1;
-        !(state.taken.is_some_and(knows) && self.holds(Rule::AppliedBeforeVoters))
+        let up_to_date = |taken: usize| state.nodes[OWNER].entry > taken + 1;
+        !(state.taken.is_some_and(up_to_date) && self.is_enabled(Rule::AppliedBeforeVoters))
     }
 
-    /// Whoever counts by this entry, and has waited, has its `Assign` accepted now: at once, or late.
-    pub fn may_take(&self, state: &State, at: usize) -> bool {
+    /// Returns whether an `Assign` counted under entry `at`, after the wait, is accepted now, whether it is fresh or
+    /// delayed.
+    pub fn may_take_over(&self, state: &State, at: usize) -> bool {
         let entry = &state.entries[at];
-        let settled = entry.since.is_past_margin() || !self.holds(Rule::VotersSettled);
-        let named = at == state.committed() || !self.holds(Rule::VotersNamed);
-        let both = if self.holds(Rule::PromisesFromEachSet) { entry.sets() } else { [entry.old; 2] };
+        let settled = entry.since.is_past_margin() || !self.is_enabled(Rule::VotersSettled);
+        let named = at == state.committed() || !self.is_enabled(Rule::VotersNamed);
+        let both = if self.is_enabled(Rule::FencesFromEachSet) { entry.sets() } else { [entry.old; 2] };
         settled && named && both.into_iter().all(|set| self.released(state, set))
     }
 
     fn released(&self, state: &State, set: Set) -> bool {
-        let promised = |node: Node| {
+        let granted = |node: Node| {
             let process = &state.nodes[node];
-            node != OWNER && process.promised && process.acknowledged.is_past_margin()
+            node != OWNER && process.fence_granted && process.acknowledged.is_past_margin()
         };
         let counts = |node: Node| match node {
-            // Apply knows it no more.
+            // The state machine no longer knows this node.
             LEAVER if state.replaced => false,
-            NEWCOMER if state.replaced && !self.holds(Rule::FreshId) => promised(node) || promised(LEAVER),
-            _ => promised(node),
+            NEW_NODE if state.replaced && !self.is_enabled(Rule::FreshId) => granted(node) || granted(LEAVER),
+            _ => granted(node),
         };
-        let asked = |node: &Node| set.holds(*node) || !self.holds(Rule::VotersPromise);
+        let asked = |node: &Node| set.contains(*node) || !self.is_enabled(Rule::VotersGrantFence);
         (0..super::state::NODES).filter(asked).filter(|&node| counts(node)).count() >= set.majority()
     }
 
-    /// Who votes by no entry is not asked.
-    pub fn matters(&self, state: &State, node: Node) -> bool {
-        let votes = |entry: &Entry| entry.sets().into_iter().any(|set| set.holds(node));
-        let only_voters = self.holds(Rule::VotersAcknowledge) && self.holds(Rule::VotersPromise);
+    /// Returns whether `node` takes part. A node that is a voter in no entry is never asked.
+    pub fn participates(&self, state: &State, node: Node) -> bool {
+        let votes = |entry: &Entry| entry.sets().into_iter().any(|set| set.contains(node));
+        let only_voters = self.is_enabled(Rule::VotersAcknowledge) && self.is_enabled(Rule::VotersGrantFence);
         state.entries.iter().any(votes) || !only_voters
     }
 
-    /// Nobody can count by an entry before the last committed one, nor take what is taken.
-    pub fn forget_what_is_void(&self, state: &mut State) {
+    /// Merges equivalent states: entries before the last committed one, and all entries after the takeover, are
+    /// irrelevant.
+    pub fn normalize(&self, state: &mut State) {
         let void = match state.taken {
             Some(_) => state.entries.len(),
-            None if self.holds(Rule::VotersNamed) => state.committed(),
+            None if self.is_enabled(Rule::VotersNamed) => state.committed(),
             None => 0,
         };
         state.entries[..void].iter_mut().for_each(|entry| entry.since = Age::OLD);
     }
 
-    /// The next entry: the second half of a change that is committed, or the first half of another.
+    /// Returns the final entry of a change whose joint entry is committed.
     pub fn finished(&self, state: &State) -> Option<Entry> {
         let last = state.entries.last()?;
         let committed = state.committed() + 1 == state.entries.len();

@@ -1,16 +1,16 @@
-//! What there is: entries that name the voters, and what each node has of them.
+//! The state of the membership model: the membership entries, and each node's progress through them.
 
 use super::super::lease::Age;
 use super::super::log::Node;
 
-/// The watched owner, two voters, and one that comes later.
+/// The owner, two other voters, and a node that joins later.
 pub const NODES: usize = 4;
 pub const OWNER: Node = 0;
-/// Who may make room for the newcomer.
+/// The voter that may leave or be replaced.
 pub const LEAVER: Node = 2;
-pub const NEWCOMER: Node = 3;
+pub const NEW_NODE: Node = 3;
 
-/// Nodes as bits.
+/// A set of nodes as a bit mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Set(pub u8);
 
@@ -18,52 +18,52 @@ pub struct Set(pub u8);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
     pub old: Set,
-    /// The same as `old` but while the voters are being changed.
+    /// Equal to `old` except in a joint configuration.
     pub new: Set,
-    /// Since it was written: nobody goes by it for longer.
+    /// Time since it was written, which bounds how long any node has used it.
     pub since: Age,
 }
 
-/// What a change does to the voters.
+/// A change to the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
     Join,
     Leave,
-    /// A join and a leave in one change: who left is a learner still.
+    /// A join and a leave in one change. The former voter remains a learner.
     Swap,
-    /// The newcomer comes under the name of a member that is gone, and that one is no member any more.
+    /// The new node takes the name of a dead member, which is removed.
     Replace,
-    /// The owner itself gives up its vote, and keeps its segment.
+    /// The owner gives up its vote but keeps its segment.
     Demote,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Process {
-    /// The last membership entry in its log, committed or not: it goes by that one.
+    /// The last membership entry in its log, which it uses whether or not it is committed.
     pub entry: usize,
-    /// Sending time of the newest probe of the owner that it has acknowledged.
+    /// Send time of the owner's newest probe that it has acknowledged.
     pub acknowledged: Age,
-    pub promised: bool,
+    pub fence_granted: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub entries: Vec<Entry>,
     pub nodes: [Process; NODES],
-    /// Since when the owner has its lease.
+    /// The age of the owner's lease.
     pub lease: Age,
     pub replaced: bool,
-    /// The segment was taken from the owner: behind this entry in the log.
+    /// If the segment was taken over, the membership entry that precedes the takeover in the log.
     pub taken: Option<usize>,
 }
 
 impl Set {
-    pub fn holds(self, node: Node) -> bool {
+    pub fn contains(self, node: Node) -> bool {
         self.0 & (1 << node) != 0
     }
 
     pub fn nodes(self) -> impl Iterator<Item = Node> {
-        (0..NODES).filter(move |&node| self.holds(node))
+        (0..NODES).filter(move |&node| self.contains(node))
     }
 
     pub fn majority(self) -> usize {
@@ -74,13 +74,13 @@ impl Set {
 impl Change {
     pub const ALL: [Change; 5] = [Change::Join, Change::Leave, Change::Swap, Change::Replace, Change::Demote];
 
-    pub fn of(self, voters: Set) -> Set {
+    pub fn apply_to(self, voters: Set) -> Set {
         let Set(bits) = voters;
-        let (leaver, newcomer) = (1 << LEAVER, 1 << NEWCOMER);
+        let (leaver, new_node) = (1 << LEAVER, 1 << NEW_NODE);
         Set(match self {
-            Change::Join => bits | newcomer,
+            Change::Join => bits | new_node,
             Change::Leave => bits & !leaver,
-            Change::Swap | Change::Replace => (bits | newcomer) & !leaver,
+            Change::Swap | Change::Replace => (bits | new_node) & !leaver,
             Change::Demote => bits & !(1 << OWNER),
         })
     }
@@ -97,7 +97,7 @@ impl Entry {
 }
 
 impl State {
-    /// The last entry that a majority of each of its own sets has.
+    /// Returns the last entry that a majority of each of its own sets has stored.
     pub fn committed(&self) -> usize {
         let has = |set: Set, entry: usize| {
             set.nodes().filter(|&node| self.nodes[node].entry >= entry).count() >= set.majority()

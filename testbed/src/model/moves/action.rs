@@ -1,4 +1,4 @@
-//! The steps, and how a run is told.
+//! The model's actions and their descriptions in a counterexample.
 
 use std::fmt;
 
@@ -10,13 +10,13 @@ use super::state::Assign;
 pub enum Action {
     Arrive(Node),
     ArriveAtAll,
-    Begin { from: Node, to: Node },
-    Watch(Node),
+    Start { from: Node, to: Node },
+    Track(Node),
     Open(Node),
     Close(Node),
-    Tell(Node),
-    CallOff(Node),
-    Forget(Node),
+    DeliverState(Node),
+    Abort(Node),
+    Discard(Node),
     Commit(Assign),
     TakeOver(Node),
     Apply(Node),
@@ -26,20 +26,20 @@ pub enum Action {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Action::Arrive(node) => write!(f, "the packet comes to node {node}"),
-            Action::ArriveAtAll => write!(f, "the packet comes to all nodes"),
-            Action::Begin { from, to } => write!(f, "node {from} is to give the segment to node {to}"),
-            Action::Watch(node) => write!(f, "node {node} begins to note what it forwards"),
-            Action::Open(node) => write!(f, "the next owner opens for node {node}, and holds what comes"),
+            Action::Arrive(node) => write!(f, "the packet arrives at node {node}"),
+            Action::ArriveAtAll => write!(f, "the packet arrives at all nodes"),
+            Action::Start { from, to } => write!(f, "node {from} starts to move the segment to node {to}"),
+            Action::Track(node) => write!(f, "node {node} starts to record the packets that it forwards"),
+            Action::Open(node) => write!(f, "the target of node {node} opens, and holds arriving packets"),
             Action::Close(node) => write!(f, "node {node} closes"),
-            Action::Tell(node) => write!(f, "what node {node} tells arrives"),
-            Action::CallOff(node) => write!(f, "node {node} calls the move off"),
-            Action::Forget(node) => write!(f, "node {node} forgets what it held and was told"),
+            Action::DeliverState(node) => write!(f, "the replay state from node {node} arrives"),
+            Action::Abort(node) => write!(f, "node {node} aborts the move"),
+            Action::Discard(node) => write!(f, "node {node} discards held packets and received state"),
             Action::Commit(Assign { to, expected }) => {
                 write!(f, "commit: the segment to node {to}, epoch {}", expected + 1)
             }
-            Action::TakeOver(node) => write!(f, "commit: node {node} takes over from a silent owner"),
-            Action::Apply(node) => write!(f, "node {node} applies what it had not yet"),
+            Action::TakeOver(node) => write!(f, "commit: node {node} takes over from an unresponsive owner"),
+            Action::Apply(node) => write!(f, "node {node} applies the next command"),
             Action::Crash(node) => write!(f, "node {node} crashes"),
         }
     }
@@ -47,8 +47,8 @@ impl fmt::Display for Action {
 
 impl fmt::Display for Bounds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Bounds { epochs, crashes, together } = *self;
-        let seen = if together { "once, at all nodes" } else { "at any node, again and again" };
-        write!(f, "{epochs} epochs, crashes {crashes}, a packet that comes {seen}")
+        let Bounds { epochs, crashes, broadcast } = *self;
+        let arrival = if broadcast { "once, at all nodes" } else { "repeatedly, at any node" };
+        write!(f, "{epochs} epochs, crashes {crashes}, a packet that arrives {arrival}")
     }
 }

@@ -1,24 +1,24 @@
-//! The rules: what a node does with a packet, when it begins to serve, and what it takes for received by then.
+//! The rules: how a node handles a packet, when it starts to serve, and which packets it then treats as received.
 //!
-//! Each condition that a variant leaves out names its rule beside it.
+//! Each condition that a variant disables is marked with its `Rule`.
 
 use super::super::log::{NODES, Node};
 use super::super::variants::Rule;
 use super::Moves;
-use super::state::{Giving, Luggage, State};
+use super::state::{MigratedState, OutgoingMove, State};
 
 impl Moves {
-    pub fn holds(&self, rule: Rule) -> bool {
+    pub fn is_enabled(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
 
-    /// The packet is at this node. False: it is not for it.
+    /// Handles the packet at `node`. Returns false if the node neither serves nor holds packets for the segment.
     pub fn receive(&self, state: &mut State, node: Node) -> bool {
         let process = &mut state.nodes[node];
-        let early = process.opened && !self.holds(Rule::HeldUntilOwned);
+        let early = process.opened && !self.is_enabled(Rule::HeldUntilOwned);
         if process.serves.is_some() || early {
-            // What comes once and has no number is not looked up.
-            if !process.seen || self.bounds.together {
+            // A broadcast packet has no sequence number, so it is not checked for replay.
+            if !process.seen || self.bounds.broadcast {
                 process.seen = true;
                 state.forward();
             }
@@ -28,36 +28,38 @@ impl Moves {
         process.opened
     }
 
-    /// What the owner may do next to give the segment away.
-    pub fn may_open(&self, giving: &Giving) -> bool {
-        !giving.opened && (giving.watched || !self.holds(Rule::WatchedBeforeOpened))
+    /// Returns whether the source may ask the target to open.
+    pub fn may_open(&self, outgoing: &OutgoingMove) -> bool {
+        !outgoing.opened && (outgoing.tracking || !self.is_enabled(Rule::TrackedBeforeOpened))
     }
 
-    pub fn may_close(&self, giving: &Giving) -> bool {
-        !giving.closed && giving.watched && (giving.opened || !self.holds(Rule::OpenedBeforeClosed))
+    pub fn may_close(&self, outgoing: &OutgoingMove) -> bool {
+        !outgoing.closed
+            && outgoing.tracking
+            && (outgoing.opened || !self.is_enabled(Rule::OpenedBeforeClosed))
     }
 
-    /// Begins and ends to serve as the node's own log says.
+    /// Starts and stops serving according to the node's applied log.
     pub fn follow(&self, state: &mut State, node: Node) {
         let grant = state.log.seen_by(node);
         let process = &mut state.nodes[node];
         if process.serves.is_some_and(|epoch| epoch < grant.epoch) {
-            process.over = grant.epoch - 1;
-            (process.serves, process.giving) = (None, None);
+            process.ended_epoch = grant.epoch - 1;
+            (process.serves, process.outgoing) = (None, None);
         }
-        let begins = process.up && grant.owner == node && grant.epoch > process.over;
-        if !begins || process.serves == Some(grant.epoch) {
+        let starts = process.up && grant.owner == node && grant.epoch > process.ended_epoch;
+        if !starts || process.serves == Some(grant.epoch) {
             return;
         }
-        let fits = |epoch: u8| epoch == grant.epoch || !self.holds(Rule::LuggageOfOneEpoch);
-        process.seen = match process.luggage.take().filter(|luggage| fits(luggage.epoch)) {
-            Some(luggage) => luggage.seen,
-            // Nobody else has served it since.
-            None if process.over + 1 == grant.epoch => process.seen,
+        let fits = |epoch: u8| epoch == grant.epoch || !self.is_enabled(Rule::StateBoundToEpoch);
+        process.seen = match process.migrated.take().filter(|migrated| fits(migrated.epoch)) {
+            Some(migrated) => migrated.seen,
+            // No other node has served the segment in between.
+            None if process.ended_epoch + 1 == grant.epoch => process.seen,
             None => true,
         };
         process.serves = Some(grant.epoch);
-        process.giving = None;
+        process.outgoing = None;
         process.opened = false;
         if std::mem::take(&mut process.held) && !process.seen {
             process.seen = true;
@@ -65,29 +67,29 @@ impl Moves {
         }
     }
 
-    /// What can make no difference any more.
-    fn forget_what_is_void(&self, state: &mut State, node: Node) {
+    /// Clears state that can no longer affect the run.
+    fn clear_irrelevant(&self, state: &mut State, node: Node) {
         let grant = state.log.seen_by(node);
-        let arrives = |(to, luggage): &(Node, Luggage)| {
-            state.nodes[*to].up && state.log.seen_by(*to).epoch < luggage.epoch
+        let arrives = |(to, migrated): &(Node, MigratedState)| {
+            state.nodes[*to].up && state.log.seen_by(*to).epoch < migrated.epoch
         };
-        let letter = state.nodes[node].letter.filter(arrives);
+        let in_flight = state.nodes[node].in_flight.filter(arrives);
         let process = &mut state.nodes[node];
-        process.letter = letter;
-        if self.holds(Rule::LuggageOfOneEpoch) {
-            process.luggage = process.luggage.filter(|luggage| luggage.epoch > grant.epoch);
+        process.in_flight = in_flight;
+        if self.is_enabled(Rule::StateBoundToEpoch) {
+            process.migrated = process.migrated.filter(|migrated| migrated.epoch > grant.epoch);
         }
         if process.serves.is_none() && grant.owner != node {
-            (process.over, process.seen, process.giving) = (grant.epoch - 1, false, None);
+            (process.ended_epoch, process.seen, process.outgoing) = (grant.epoch - 1, false, None);
         }
     }
 
-    /// What happens without a choice, then the one form of what is the same.
+    /// Applies the deterministic steps, then normalizes the state.
     pub fn settle(&self, mut state: State) -> State {
         for node in 0..NODES {
             if state.nodes[node].up {
                 self.follow(&mut state, node);
-                self.forget_what_is_void(&mut state, node);
+                self.clear_irrelevant(&mut state, node);
             } else {
                 state.log.catch_up(node);
             }

@@ -1,33 +1,33 @@
-//! What there is: the grant, the processes, and where the packet is.
+//! The state of the moves model: the grant, the processes, and the packet's progress.
 
 use super::super::log::{Log, NODES, Node, Replicated};
 
-/// Who owns the segment.
+/// The segment's owner and epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Grant {
     pub owner: Node,
     pub epoch: u8,
 }
 
-/// The segment goes to a node, one epoch after the one that the proposer saw.
+/// Assigns the segment to a node, in the epoch after the one that the proposer saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Assign {
     pub to: Node,
     pub expected: u8,
 }
 
-/// What comes along with a segment: whether the packet was received, before this epoch.
+/// The replay state that moves with a segment: whether the packet was received before `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Luggage {
+pub struct MigratedState {
     pub epoch: u8,
     pub seen: bool,
 }
 
-/// How far an owner is with giving the segment away.
+/// The source's progress in a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Giving {
+pub struct OutgoingMove {
     pub to: Node,
-    pub watched: bool,
+    pub tracking: bool,
     pub opened: bool,
     pub closed: bool,
 }
@@ -37,27 +37,27 @@ pub struct Process {
     pub up: bool,
     /// The epoch in which it sends and receives for the segment.
     pub serves: Option<u8>,
-    /// This epoch is over here, and all before it.
-    pub over: u8,
+    /// The last epoch that has ended on this node.
+    pub ended_epoch: u8,
     /// The packet counts as received here.
     pub seen: bool,
-    /// What it tells when it gives the segment away, and to whom: on its way for as long as it likes.
-    pub letter: Option<(Node, Luggage)>,
-    pub giving: Option<Giving>,
-    /// It holds what comes.
+    /// The replay state sent to the target of a move. It may stay in flight indefinitely.
+    pub in_flight: Option<(Node, MigratedState)>,
+    pub outgoing: Option<OutgoingMove>,
+    /// The node holds arriving packets.
     pub opened: bool,
     pub held: bool,
-    pub luggage: Option<Luggage>,
+    pub migrated: Option<MigratedState>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub log: Log<Grant>,
     pub nodes: [Process; NODES],
-    /// Proposals that may be committed yet.
+    /// Proposals that may still be committed.
     pub proposed: Vec<Assign>,
-    /// It has come to all nodes: where all see everything.
-    pub came: bool,
+    /// The broadcast packet has arrived at all nodes.
+    pub arrived: bool,
     pub forwarded: bool,
     pub twice: bool,
     pub lost: bool,

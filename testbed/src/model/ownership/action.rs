@@ -1,4 +1,4 @@
-//! The steps, and how a run is told.
+//! The model's actions and their descriptions in a counterexample.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ pub enum Action {
     Decide(Node, usize),
     GiveUp(Node, usize),
     Reply(Node, usize),
-    Repeat(Node, usize),
+    Retransmit(Node, usize),
 }
 
 impl fmt::Display for Action {
@@ -41,15 +41,21 @@ impl fmt::Display for Action {
                 "commit: decision {} of node {} on revision {} of segment {segment}",
                 decision.counter, decision.by.node, decision.revision
             ),
-            Action::Apply(node) => write!(f, "node {node} applies what it had not yet"),
+            Action::Apply(node) => write!(f, "node {node} applies the next command"),
             Action::Crash(node) => write!(f, "node {node} crashes"),
-            Action::Start(node) => write!(f, "node {node} starts again"),
+            Action::Start(node) => write!(f, "node {node} restarts"),
             Action::Send(node, segment) => write!(f, "node {node} sends a packet of segment {segment}"),
-            Action::Mirror(segment) => write!(f, "the others hear which number segment {segment} is at"),
+            Action::Mirror(segment) => {
+                write!(f, "the other nodes learn the current number of segment {segment}")
+            }
             Action::Decide(node, segment) => write!(f, "node {node} decides for segment {segment}"),
-            Action::GiveUp(node, segment) => write!(f, "node {node} waits no longer for segment {segment}"),
+            Action::GiveUp(node, segment) => {
+                write!(f, "node {node} stops waiting for the commit of segment {segment}")
+            }
             Action::Reply(node, segment) => write!(f, "node {node} replies for segment {segment}"),
-            Action::Repeat(node, segment) => write!(f, "node {node} repeats the reply of segment {segment}"),
+            Action::Retransmit(node, segment) => {
+                write!(f, "node {node} retransmits the reply of segment {segment}")
+            }
         }
     }
 }
@@ -60,10 +66,10 @@ impl fmt::Display for Bounds {
         let plural = if segments == 1 { "" } else { "s" };
         write!(f, "{segments} segment{plural}, {epochs} epochs, restarts {restarts}")?;
         if sends {
-            write!(f, ", further blocks {reserves}")?;
+            write!(f, ", additional blocks {reserves}")?;
         }
         if revisions > 0 {
-            write!(f, ", revisions {revisions}, decisions {decisions} an epoch")?;
+            write!(f, ", revisions {revisions}, decisions {decisions} per epoch")?;
         }
         Ok(())
     }

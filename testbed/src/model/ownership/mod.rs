@@ -1,15 +1,15 @@
-//! The model of numbers and records: epochs, incarnations, blocks, revisions, and no clock at all.
+//! The model of sequence numbers and records: epochs, incarnations, blocks and revisions, without a clock.
 //!
-//! Any node may be assigned a segment at any time, and an owner acts as long as its own applied log says that it owns:
-//! no lease, no promise, no wait. So every run that time allows is among these runs, and what holds here holds whatever
-//! leases do (`takeover` says what they add). A process that crashes loses its actors; the next one has a fresh
-//! incarnation and reads the log again from its start.
+//! Any node may be assigned a segment at any time, and a node acts as the owner while its own applied log says so:
+//! there is no lease, fencing or wait. Every run that timing allows is among these runs, so the results hold regardless
+//! of leases (`takeover` shows what they add). A process that crashes loses its actors; its successor has a fresh
+//! incarnation and replays the log from the start.
 //!
-//! What a node does is in `numbers` (ESP) and `records` (IKE). Neither looks at the other, so `Bounds` explores them
-//! one at a time and together. Segments share nothing but the crashes of nodes.
+//! A node's behaviour is in `numbers` (ESP) and `records` (IKE). They are independent, so `Bounds` explores them
+//! separately and together. Segments share only the crashes of nodes.
 //!
-//! Nodes apply at once what can only add to what they may do, and lag behind as long as they like with what takes from
-//! it. Three nodes are alike: states that differ in their names only count once.
+//! Nodes immediately apply commands that only extend what they may do, and may delay commands that restrict it
+//! indefinitely. The three nodes are symmetric: states that differ only by a permutation count once.
 
 mod action;
 mod rules;
@@ -25,16 +25,16 @@ use super::numbers::{self, NUMBERS_MAX};
 use super::records::{self, Decision, REVISIONS_MAX};
 use super::variants::Rule;
 
-/// How far the exploration goes.
+/// The bounds of the exploration.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub segments: usize,
     pub epochs: u8,
     pub restarts: u8,
-    /// Owners send ESP, and get so many further blocks.
+    /// Owners send ESP, and get up to `reserves` additional blocks.
     pub sends: bool,
     pub reserves: u8,
-    /// Owners decide on so many revisions, so often in one epoch.
+    /// Owners decide on this many revisions, up to `decisions` times per epoch.
     pub revisions: u8,
     pub decisions: u8,
 }
@@ -43,12 +43,12 @@ pub struct Bounds {
 pub struct Ownership {
     pub without: Option<Rule>,
     pub bounds: Bounds,
-    /// Nodes are told apart, so that a run can be shown.
+    /// Disables symmetry reduction, so that a counterexample can be printed.
     pub named: bool,
 }
 
 impl Ownership {
-    /// What may be committed: by any leader, at any time, however old the proposal.
+    /// Adds the commands that may be committed: by any leader, at any time, however old the proposal.
     fn commits(&self, state: &State, ledger: &Ledger, commits: &mut Vec<Command>) {
         for (segment, grant) in ledger.segments.iter().enumerate() {
             for (node, &incarnation) in ledger.running.iter().enumerate() {
@@ -56,8 +56,11 @@ impl Ownership {
                 if grant.epoch < self.bounds.epochs {
                     commits.push(Command::Assign { segment, to, epoch: grant.epoch + 1 });
                 }
-                // Another leader had seen the epoch before this one, and counted one up from there.
-                if !self.holds(Rule::EpochAtApply) && grant.epoch > 0 && grant.numbers.granted < NUMBERS_MAX {
+                // Another leader saw the previous epoch and incremented that.
+                if !self.is_enabled(Rule::EpochAtApply)
+                    && grant.epoch > 0
+                    && grant.numbers.granted < NUMBERS_MAX
+                {
                     commits.push(Command::Assign { segment, to, epoch: grant.epoch });
                 }
             }
@@ -73,18 +76,18 @@ impl Ownership {
         }
     }
 
-    /// What the owner of a segment, or who believes to be it, may do.
-    fn acts(&self, state: &State, node: Node, segment: usize, actions: &mut Vec<Action>) {
+    /// Adds the actions of a node that considers itself the owner of `segment`.
+    fn owner_actions(&self, state: &State, node: Node, segment: usize, actions: &mut Vec<Action>) {
         let Some(actor) = state.nodes[node].actors[segment] else { return };
         let grant = &state.log.seen_by(node).segments[segment];
         let wire = &state.wire[segment];
-        let last = if self.holds(Rule::Blocks) { grant.numbers.granted } else { NUMBERS_MAX };
+        let last = if self.is_enabled(Rule::Blocks) { grant.numbers.granted } else { NUMBERS_MAX };
         if self.bounds.sends && actor.next <= last {
             actions.push(Action::Send(node, segment));
         }
         match actor.pending {
             Some(pending) => {
-                if grant.record.counts(&pending) || !self.holds(Rule::ReplyAfterCommit) {
+                if grant.record.has_accepted(&pending) || !self.is_enabled(Rule::ReplyAfterCommit) {
                     actions.push(Action::Reply(node, segment));
                 }
                 actions.push(Action::GiveUp(node, segment));
@@ -96,8 +99,8 @@ impl Ownership {
             }
             None => {}
         }
-        if grant.record.last().is_some_and(|decision| !wire.replies.has_left(&decision)) {
-            actions.push(Action::Repeat(node, segment));
+        if grant.record.last().is_some_and(|decision| !wire.replies.was_sent(&decision)) {
+            actions.push(Action::Retransmit(node, segment));
         }
     }
 
@@ -139,9 +142,9 @@ impl Model for Ownership {
             if Self::restarts(state) < self.bounds.restarts {
                 actions.push(Action::Crash(node));
             }
-            (0..self.bounds.segments).for_each(|segment| self.acts(state, node, segment, actions));
+            (0..self.bounds.segments).for_each(|segment| self.owner_actions(state, node, segment, actions));
         }
-        if !self.holds(Rule::Blocks) {
+        if !self.is_enabled(Rule::Blocks) {
             actions.extend((0..self.bounds.segments).map(Action::Mirror));
         }
     }
@@ -152,7 +155,7 @@ impl Model for Ownership {
             Action::Commit(command) => {
                 if let Command::Change { segment, decision } = command {
                     let grant = &state.log.committed().segments[segment];
-                    state.wire[segment].replies.judge_commit(&decision, &grant.record, grant);
+                    state.wire[segment].replies.check_commit(&decision, &grant.record, grant);
                 }
                 state.log.commit(command);
             }
@@ -170,7 +173,7 @@ impl Model for Ownership {
                 let committed = state.log.committed();
                 let actor = state.nodes[node].actors[segment].as_mut()?;
                 let grants = &committed.segments[segment].numbers;
-                state.wire[segment].sent.leave(actor.next, actor.epoch, actor.packets, grants);
+                state.wire[segment].sent.record(actor.next, actor.epoch, actor.packets, grants);
                 actor.next += 1;
                 actor.packets += 1;
             }
@@ -191,12 +194,12 @@ impl Model for Ownership {
             Action::Reply(node, segment) => {
                 let decision = state.nodes[node].actors[segment].as_mut()?.pending.take()?;
                 let committed = state.log.committed();
-                state.wire[segment].replies.leave(decision, &committed.segments[segment].record);
+                state.wire[segment].replies.record(decision, &committed.segments[segment].record);
             }
-            Action::Repeat(node, segment) => {
+            Action::Retransmit(node, segment) => {
                 let decision = state.log.seen_by(node).segments[segment].record.last()?;
                 let committed = state.log.committed();
-                state.wire[segment].replies.leave(decision, &committed.segments[segment].record);
+                state.wire[segment].replies.record(decision, &committed.segments[segment].record);
             }
         }
         let state = self.settle(state);
@@ -216,16 +219,15 @@ impl Model for Ownership {
                 Property::always(numbers::WITHIN_BLOCK, |_, state: &State| {
                     state.wire.iter().all(|wire| !wire.sent.outside)
                 }),
-                Property::sometimes(
-                    "a deposed owner can still send, and harms nothing",
-                    |_, state: &State| state.is_sent_by_deposed(),
-                ),
+                Property::sometimes("a deposed owner can still send, without harm", |_, state: &State| {
+                    state.is_sent_by_deposed()
+                }),
             ]);
         }
         if self.bounds.revisions > 0 {
             properties.extend([
-                Property::always(records::ONE_COUNTS, |_, state: &State| {
-                    state.wire.iter().all(|wire| wire.replies.one_counts())
+                Property::always(records::ONE_ACCEPTED, |_, state: &State| {
+                    state.wire.iter().all(|wire| wire.replies.at_most_one_accepted())
                 }),
                 Property::always(records::REPLY_COMMITTED, |_, state: &State| {
                     state.wire.iter().all(|wire| wire.replies.are_committed())
@@ -233,23 +235,23 @@ impl Model for Ownership {
                 Property::always(records::SEALED_ONCE, |_, state: &State| {
                     state.wire.iter().all(|wire| wire.replies.are_sealed_once())
                 }),
-                Property::always(records::OLD_EPOCH_IS_VOID, |_, state: &State| {
-                    state.wire.iter().all(|wire| wire.replies.old_epoch_is_void())
+                Property::always(records::OLD_EPOCH_REJECTED, |_, state: &State| {
+                    state.wire.iter().all(|wire| wire.replies.old_epoch_is_rejected())
                 }),
-                Property::sometimes("a new owner repeats the reply of the old one", |_, state: &State| {
+                Property::sometimes("a new owner retransmits the old owner's reply", |_, state: &State| {
                     state.is_repeated()
                 }),
             ]);
         }
         if self.bounds.decisions > 1 {
             properties.push(Property::sometimes(
-                "two decisions on one revision are on their way",
+                "two decisions on one revision are in flight",
                 |_, state: &State| state.wire[0].replies.proposed.len() > 1,
             ));
         }
         if self.bounds.restarts > 0 && self.bounds.epochs > 1 {
             properties.push(Property::sometimes(
-                "a restarted node takes its segment again",
+                "a restarted node regains its segment",
                 |_, state: &State| {
                     state.nodes.iter().any(|node| {
                         node.incarnation > 1 && node.actors[0].is_some_and(|actor| actor.epoch == 2)

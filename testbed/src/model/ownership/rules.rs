@@ -1,6 +1,7 @@
-//! The rules: whose grant it is, what apply accepts, when an actor starts and ends, what a node may learn late.
+//! The rules: which process owns a grant, which changes apply accepts, when an actor starts and stops, and which
+//! commands a node may apply late.
 //!
-//! Each condition that a variant leaves out names its rule beside it.
+//! Each condition that a variant disables is marked with its `Rule`.
 
 use super::super::log::{NODES, Node};
 use super::super::numbers::SKIP;
@@ -10,26 +11,27 @@ use super::Ownership;
 use super::state::{Actor, Command, Grant, Owner, Process, State};
 
 impl Ownership {
-    pub fn holds(&self, rule: Rule) -> bool {
+    pub fn is_enabled(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
 
     pub fn owns(&self, grant: &Grant, node: Node, incarnation: u8) -> bool {
-        let named = |owner: Owner| owner.incarnation == incarnation || !self.holds(Rule::IncarnationInGrant);
+        let named =
+            |owner: Owner| owner.incarnation == incarnation || !self.is_enabled(Rule::IncarnationInGrant);
         grant.owner.is_some_and(|owner| owner.node == node && named(owner))
     }
 
-    /// The guard of a change, when it is applied.
+    /// Evaluates the guard of a change at apply time.
     pub fn accepts(&self, grant: &Grant, decision: &Decision) -> bool {
         let Owner { node, incarnation } = decision.by;
         let epoch = grant.epoch == decision.epoch && self.owns(grant, node, incarnation);
         let revision = grant.record.revision == decision.revision;
-        (epoch || !self.holds(Rule::EpochAtApply))
-            && (revision || !self.holds(Rule::OneDecisionCounts))
-            && !grant.record.counts(decision)
+        (epoch || !self.is_enabled(Rule::EpochAtApply))
+            && (revision || !self.is_enabled(Rule::OneDecisionAccepted))
+            && !grant.record.has_accepted(decision)
     }
 
-    /// Starts and ends actors as the node's own log says.
+    /// Starts and stops actors according to the node's applied log.
     pub fn follow(&self, state: &mut State, node: Node) {
         let ledger = state.log.seen_by(node);
         let process = &mut state.nodes[node];
@@ -38,20 +40,20 @@ impl Ownership {
             if !self.owns(grant, node, process.incarnation) {
                 *actor = None;
             } else if actor.is_none_or(|actor| actor.epoch != grant.epoch) {
-                let blocks = self.holds(Rule::Blocks) || grant.epoch == 1;
+                let blocks = self.is_enabled(Rule::Blocks) || grant.epoch == 1;
                 let next = if blocks { grant.numbers.first } else { state.wire[segment].seen + SKIP + 1 };
                 *actor = Some(Actor { epoch: grant.epoch, next, packets: 0, replies: 0, pending: None });
             } else if let Some(actor) = actor {
                 let lost = |pending: &Decision| {
-                    grant.record.revision > pending.revision && !grant.record.counts(pending)
+                    grant.record.revision > pending.revision && !grant.record.has_accepted(pending)
                 };
                 actor.pending = actor.pending.filter(|pending| !lost(pending));
             }
         }
     }
 
-    /// True for what takes from the node something that it uses: this it may learn late.
-    pub fn takes(&self, process: &Process, node: Node, command: &Command) -> bool {
+    /// Returns whether `command` revokes something that the node uses. The node may apply such a command late.
+    pub fn revokes(&self, process: &Process, node: Node, command: &Command) -> bool {
         match *command {
             Command::Incarnate(started) => started.node == node && process.actors.iter().any(Option::is_some),
             Command::Assign { segment, .. } => process.actors[segment].is_some(),
@@ -62,7 +64,7 @@ impl Ownership {
         }
     }
 
-    /// What happens without a choice, then the one form of what is the same.
+    /// Applies the deterministic steps, then normalizes the state.
     pub fn settle(&self, mut state: State) -> State {
         for node in 0..NODES {
             if !state.nodes[node].up {
@@ -70,7 +72,7 @@ impl Ownership {
                 continue;
             }
             self.follow(&mut state, node);
-            while state.log.next(node).is_some_and(|next| !self.takes(&state.nodes[node], node, next)) {
+            while state.log.next(node).is_some_and(|next| !self.revokes(&state.nodes[node], node, next)) {
                 state.log.apply_next(node);
                 self.follow(&mut state, node);
             }
@@ -81,6 +83,6 @@ impl Ownership {
             wire.replies.proposed.retain(|decision| self.accepts(grant, decision));
             wire.replies.proposed.sort();
         }
-        if self.named { state } else { state.smallest_by_name() }
+        if self.named { state } else { state.canonical() }
     }
 }

@@ -1,4 +1,4 @@
-//! What there is: the ledger, the processes with their actors, and what has left them.
+//! The state of the ownership model: the ledger, the processes with their actors, and the packets sent.
 
 use super::super::log::{Log, NODES, Node, Replicated};
 use super::super::numbers::{Grants, Sent};
@@ -19,7 +19,7 @@ pub struct Grant {
     pub record: Record,
 }
 
-/// What the log builds.
+/// The replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Ledger {
     pub running: [u8; NODES],
@@ -34,7 +34,7 @@ pub enum Command {
     Change { segment: usize, decision: Decision },
 }
 
-/// Who serves a segment in one epoch. All of it is lost with its process.
+/// The actor that serves a segment in one epoch. Its state is lost with its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Actor {
     pub epoch: u8,
@@ -51,12 +51,12 @@ pub struct Process {
     pub actors: Vec<Option<Actor>>,
 }
 
-/// What left the nodes for one segment.
+/// The packets and replies sent for one segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Wire {
     pub sent: Sent,
     pub replies: Replies,
-    /// Last number that the other nodes heard of: for the variant without blocks.
+    /// Last number that the other nodes learned of, for the variant without blocks.
     pub seen: u8,
 }
 
@@ -86,7 +86,7 @@ impl Replicated for Ledger {
                 let grant = &mut self.segments[segment];
                 grant.numbers.reserve(grant.epoch);
             }
-            Command::Change { segment, decision } => self.segments[segment].record.count(decision),
+            Command::Change { segment, decision } => self.segments[segment].record.accept(decision),
         }
     }
 }
@@ -107,13 +107,13 @@ impl State {
         grant
             .record
             .last()
-            .is_some_and(|decision| by_other(decision) && self.wire[0].replies.has_left(&decision))
+            .is_some_and(|decision| by_other(decision) && self.wire[0].replies.was_sent(&decision))
     }
 
-    /// Of all namings of the nodes the one whose state is smallest.
-    pub fn smallest_by_name(self) -> State {
-        const NAMINGS: [[Node; NODES]; 5] = [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
-        let renamed = NAMINGS.map(|naming| self.renamed(naming));
+    /// Returns the smallest state among all permutations of the nodes.
+    pub fn canonical(self) -> State {
+        const PERMUTATIONS: [[Node; NODES]; 5] = [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+        let renamed = PERMUTATIONS.map(|permutation| self.renamed(permutation));
         renamed
             .into_iter()
             .fold(self, |smallest, state| if state.key() < smallest.key() { state } else { smallest })
@@ -123,14 +123,15 @@ impl State {
         (&self.nodes, &self.wire, self.log.key())
     }
 
-    /// Node `naming[n]` is called `n`.
-    pub fn renamed(&self, naming: [Node; NODES]) -> State {
+    /// Returns the state in which node `permutation[n]` becomes node `n`.
+    pub fn renamed(&self, permutation: [Node; NODES]) -> State {
         let mut names = [0; NODES];
-        naming.into_iter().enumerate().for_each(|(name, node)| names[node] = name);
+        permutation.into_iter().enumerate().for_each(|(name, node)| names[node] = name);
         let owner = |owner: Owner| Owner { node: names[owner.node], ..owner };
         let decision = |decision: Decision| Decision { by: owner(decision.by), ..decision };
         let ledger = |ledger: &Ledger| {
-            let mut renamed = Ledger { running: naming.map(|node| ledger.running[node]), ..ledger.clone() };
+            let mut renamed =
+                Ledger { running: permutation.map(|node| ledger.running[node]), ..ledger.clone() };
             for grant in &mut renamed.segments {
                 grant.owner = grant.owner.map(owner);
                 grant.record.rename(decision);
@@ -153,6 +154,6 @@ impl State {
         };
         let mut wire = self.wire.clone();
         wire.iter_mut().for_each(|wire| wire.replies.rename(decision));
-        State { log: self.log.renamed(ledger, command, naming), nodes: naming.map(process), wire }
+        State { log: self.log.renamed(ledger, command, permutation), nodes: permutation.map(process), wire }
     }
 }

@@ -32,7 +32,9 @@ impl fmt::Display for Action {
             Action::Campaign(node) => write!(f, "node {node} campaigns in the next term"),
             Action::Found(node, era) => write!(f, "node {node} campaigns in the new era {era}"),
             Action::Grant { voter, candidate } => write!(f, "node {voter} elects node {candidate}"),
-            Action::GrantLate(node) => write!(f, "node {node} grants a founding ballot that arrives late"),
+            Action::GrantLate(node) => {
+                write!(f, "node {node} grants a founding vote request that arrives late")
+            }
             Action::LearnVote { node, from } => {
                 write!(f, "node {node} learns the higher vote of node {from}")
             }

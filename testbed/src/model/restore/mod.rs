@@ -8,10 +8,10 @@
 //!
 //! The other models assume one committed sequence. This one shows that each era has exactly one.
 //!
-//! A request and its response are one step, and any step may be postponed forever. That covers lost messages, partitions,
-//! crashes and deposed leaders that still act. Only a founding ballot is also delivered late, because it starts a mark.
-//! Time is not modelled: any voter may found an era at any moment. Its number is unused and above the eras on the founder's
-//! disk, but may be below an era that a restore has erased.
+//! A request and its response are one step, and any step may be postponed forever. That covers lost messages,
+//! partitions, crashes and deposed leaders that still act. Only a founding vote request is also delivered late, because
+//! it starts a mark. Time is not modelled: any voter may found an era at any moment. Its number is unused and above the
+//! eras on the founder's disk, but may be below an era that a restore has erased.
 
 mod action;
 mod rules;
@@ -27,7 +27,7 @@ use super::variants::Rule;
 pub const NUMBERS_ONCE: &str = "no number is committed twice for one key";
 pub const APPLIED_STAYS: &str = "a running node never loses an entry that it has applied";
 
-/// The most that one run may contain.
+/// The bounds of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Proposed grants; at most 4.
@@ -58,10 +58,10 @@ impl Restore {
         if may_elect && self.may_campaign(voter) {
             actions.push(Action::Campaign(node));
         }
-        if voter.late_ballot.is_some() {
+        if voter.late_request.is_some() {
             actions.push(Action::GrantLate(node));
         }
-        let unused = |era: &u8| state.founded & (1 << era) == 0 || !self.holds(Rule::EraUnique);
+        let unused = |era: &u8| state.founded & (1 << era) == 0 || !self.is_enabled(Rule::EraUnique);
         let eras = (voter.disk.vote.era + 1..=self.bounds.eras).filter(unused);
         actions.extend(eras.map(|era| Action::Found(node, era)));
         for (peer, other) in state.voters.iter().enumerate().filter(|(peer, _)| *peer != node) {
@@ -104,13 +104,13 @@ impl Restore {
     }
 
     fn elect(&self, state: &mut State, voter: Node, candidate: Node) -> Option<()> {
-        let ballot = state.voters[candidate].ballot();
-        state.voters[voter] = self.grant(state.voters[voter], ballot)?;
+        let request = state.voters[candidate].vote_request();
+        state.voters[voter] = self.grant(state.voters[voter], request)?;
         let winner = &mut state.voters[candidate];
         (winner.disk.leads, winner.campaigns) = (true, false);
-        if ballot.is_founding() {
-            winner.join(ballot.vote.era, LogId::default());
-            state.voters[third(voter, candidate)].late_ballot = Some(ballot);
+        if request.is_founding() {
+            winner.join(request.vote.era, LogId::default());
+            state.voters[third(voter, candidate)].late_request = Some(request);
         }
         Some(())
     }
@@ -121,7 +121,7 @@ impl Restore {
             |entry: &Entry| voter.disk.log.all().contains(entry) && !voter.copy.log.all().contains(entry);
         voter.rolled_back |= state.committed.all().iter().any(lost);
         let copy = voter.copy;
-        let mark = match self.holds(Rule::MarkOutsideDisk) {
+        let mark = match self.is_enabled(Rule::MarkOutsideDisk) {
             true => voter.mark.filter(|_| !reboot),
             false => Some(Mark { era: copy.vote.era, last: copy.log.last(), vote: copy.vote }),
         };
@@ -186,8 +186,8 @@ impl Model for Restore {
             }
             Action::Grant { voter, candidate } => self.elect(&mut state, voter, candidate)?,
             Action::GrantLate(node) => {
-                let ballot = state.voters[node].late_ballot.take()?;
-                state.voters[node] = self.grant(state.voters[node], ballot)?;
+                let request = state.voters[node].late_request.take()?;
+                state.voters[node] = self.grant(state.voters[node], request)?;
             }
             Action::LearnVote { node, from } => {
                 state.voters[node].store_vote(last.voters[from].disk.vote);

@@ -5,7 +5,7 @@ use super::super::log::{NODES, Node};
 /// The upper bits of a term. Era 0 is the one in which the cluster begins.
 pub type Era = u8;
 
-/// The longest log of any bounds.
+/// Maximum log length under any bounds.
 const ENTRIES_MAX: usize = 4;
 
 /// A term and its candidate, ordered as openraft orders votes.
@@ -58,9 +58,8 @@ pub struct Mark {
     pub vote: Vote,
 }
 
-/// A vote request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Ballot {
+pub struct VoteRequest {
     pub vote: Vote,
     pub last: LogId,
 }
@@ -68,13 +67,13 @@ pub struct Ballot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Voter {
     pub disk: Disk,
-    /// The backup of `disk` that a restore puts back.
+    /// The backup of `disk` that a restore reinstates.
     pub copy: Disk,
     pub mark: Option<Mark>,
     /// The running process campaigns with `disk.vote`.
     pub campaigns: bool,
-    /// A founding ballot that has already won and is still on its way to this voter.
-    pub late_ballot: Option<Ballot>,
+    /// A founding vote request that has already won and is still in flight to this voter.
+    pub late_request: Option<VoteRequest>,
     /// A restore has removed a committed entry from this voter's log.
     pub rolled_back: bool,
 }
@@ -84,7 +83,7 @@ pub struct State {
     pub voters: [Voter; NODES],
     /// Every entry that was ever committed, sorted.
     pub committed: Entries,
-    /// The eras in which a founding ballot was cast, as bits.
+    /// The eras for which a founding vote was requested, as bits.
     pub founded: u8,
     pub used: Used,
 }
@@ -98,7 +97,7 @@ pub struct Used {
     pub copies: u8,
 }
 
-/// The voter that is neither `a` nor `b`.
+/// Returns the voter that is neither `a` nor `b`.
 pub fn third(a: Node, b: Node) -> Node {
     (0..NODES).sum::<Node>() - a - b
 }
@@ -132,7 +131,7 @@ impl Disk {
     }
 }
 
-impl Ballot {
+impl VoteRequest {
     pub fn is_founding(&self) -> bool {
         self.vote.era > self.last.leader.era
     }
@@ -167,8 +166,8 @@ impl Voter {
         }
     }
 
-    pub fn ballot(&self) -> Ballot {
-        Ballot { vote: self.disk.vote, last: self.disk.log.last() }
+    pub fn vote_request(&self) -> VoteRequest {
+        VoteRequest { vote: self.disk.vote, last: self.disk.log.last() }
     }
 }
 
@@ -179,7 +178,7 @@ impl State {
         all.iter().enumerate().any(|(at, entry)| all[..at].iter().any(|it| number(it) == number(entry)))
     }
 
-    /// Whether a voter has applied an entry that its log no longer holds.
+    /// Returns whether a voter has applied an entry that its log no longer holds.
     pub fn lost_an_applied_entry(&self) -> bool {
         self.voters.iter().any(|voter| usize::from(voter.disk.applied) > voter.disk.log.all().len())
     }
@@ -188,7 +187,7 @@ impl State {
         self.voters.iter().filter(|voter| voter.rolled_back).count()
     }
 
-    /// Whether a voter that was rolled back leads, and has committed an entry of its own term.
+    /// Returns whether a voter that was rolled back leads, and has committed an entry of its own term.
     pub fn restored_voter_serves(&self) -> bool {
         self.voters.iter().any(|Voter { disk, rolled_back, .. }| {
             *rolled_back && disk.leads && disk.applied().last().is_some_and(|it| it.id.leader == disk.vote)

@@ -1,23 +1,24 @@
-//! The model of leases and takeovers: when may a segment be taken from an owner that does not answer?
+//! The model of leases and takeovers: when a segment may be taken from an unresponsive owner.
 //!
 //! ```text
 //!   node 0, the owner                  nodes 1 and 2, the voters             any would-be leader
-//!   probe, sent at t ───────────────>  acknowledge, unless promised
+//!   probe, sent at t ───────────────>  acknowledge, unless fenced
 //!   writes until t + LEASE  <────────
-//!                                      promise: no more <──────────────────  suspects the owner
-//!                                      "last acknowledged so long ago" ───>  waits until LEASE + MARGIN after that
-//!   silent since then                                                        commits Assign (here: `Take`)
-//!                                                                            at once, where the owner's process has ended
+//!                                      grant a fence <─────────────────────  suspects the owner
+//!                                      age of the last acknowledgement ───>  waits until LEASE + MARGIN after that
+//!   stops writing                                                            commits Assign (here: `Take`)
+//!                                                                            at once if the owner's process has exited
 //! ```
 //!
-//! One node is watched, and two segments of it. What the others do with a segment between two of its epochs is left out:
-//! whoever is given a segment is taken to write in the very moment of the commit, which is the worst that it can do. By
-//! symmetry what holds for the watched node holds for each, against any others. Records and numbers do not matter here,
-//! and no lease matters to them (`ownership`): so the two models together lose nothing.
+//! The model follows one node and two of its segments. What other nodes do with a segment between two of its epochs is
+//! omitted: a node that is given a segment is assumed to write at the moment of the commit, which is the worst case. By
+//! symmetry, the results for this node hold for every node. Records and sequence numbers do not matter here, and leases
+//! do not matter to them (`ownership`), so splitting the two models loses nothing.
 //!
-//! Messages are lost, late and repeated: an acknowledgement stays on its way after it was received; a probe may be late,
-//! which only shortens the lease; a promise is known to every would-be leader for ever, as if each had asked and none
-//! forgot; questions carry whatever the asker had applied, however old. A partition is the loss of all of them.
+//! Messages are lost, delayed and duplicated: an acknowledgement stays in flight after it is received; a probe may be
+//! late, which only shortens the lease; a fence grant is known to every would-be leader forever, as if each had
+//! requested it; a fence request carries whatever state its sender had applied, however old. A partition is the loss of
+//! all of them.
 
 mod action;
 mod rules;
@@ -26,20 +27,20 @@ mod state;
 use stateright::{Model, Property};
 
 use self::action::Action;
-use self::state::{About, Command, Grant, Members, OWNER, Process, SEGMENTS, State, VOTERS};
+use self::state::{Command, FenceTarget, Grant, Members, OWNER, Process, SEGMENTS, State, VOTERS};
 use super::lease::Age;
 use super::log::{Log, NODES, Node};
 use super::variants::Rule;
 
 pub const SILENT: &str = "I6  no older owner may write once a newer one is committed";
-pub const NOT_SILENCED: &str = "an owner that a majority hears, accused by nobody, holds its lease";
+pub const NOT_SILENCED: &str = "an unfenced owner that reaches a majority holds its lease";
 
-/// How far the exploration goes.
+/// The bounds of the exploration.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub epochs: u8,
     pub restarts: u8,
-    pub pardons: u8,
+    pub unfences: u8,
     pub moves: bool,
     pub elections: u8,
     /// The owner may pause between the check of its lease and the write.
@@ -50,7 +51,7 @@ pub struct Bounds {
 pub struct Takeover {
     pub without: Option<Rule>,
     pub bounds: Bounds,
-    /// The voters are told apart, so that a run can be shown.
+    /// Disables symmetry reduction, so that a counterexample can be printed.
     pub named: bool,
 }
 
@@ -61,7 +62,7 @@ impl Takeover {
                 continue;
             }
             match grant.owned {
-                true if self.may_take(state, members) || self.is_gone(state, members) => {
+                true if self.may_take_over(state, members) || self.has_exited(state, members) => {
                     commits.push(Command::Take(segment))
                 }
                 true => {}
@@ -71,8 +72,8 @@ impl Takeover {
                 commits.push(Command::Move(segment));
             }
         }
-        if members.standing < self.bounds.pardons {
-            commits.push(Command::Pardon);
+        if members.fence_generation < self.bounds.unfences {
+            commits.push(Command::Unfence);
         }
         for (node, process) in state.nodes.iter().enumerate() {
             let fresh = members.running[node] + 1..=process.incarnation;
@@ -80,10 +81,10 @@ impl Takeover {
         }
     }
 
-    fn at_voter(&self, state: &State, voter: Node, actions: &mut Vec<Action>) {
+    fn voter_actions(&self, state: &State, voter: Node, actions: &mut Vec<Action>) {
         let (process, owner) = (&state.nodes[voter], &state.nodes[OWNER]);
         if process.up && owner.up && self.acknowledges(state, voter) {
-            let grants = process.leads || self.holds(Rule::LeaseFromMajority);
+            let grants = process.leads || self.is_enabled(Rule::LeaseFromMajority);
             actions.push(if grants { Action::Acknowledge(voter) } else { Action::Refuse(voter) });
         }
         if process.answer.is_some() && owner.up {
@@ -97,28 +98,28 @@ impl Takeover {
         }
     }
 
-    /// Questions by leaders that know at least what this node has applied; it says no to any that knows less.
-    fn promises(&self, state: &State, node: Node, members: &Members, actions: &mut Vec<Action>) {
+    /// Adds fence requests from leaders that have applied at least as much as this node, which refuses all others.
+    fn fence_actions(&self, state: &State, node: Node, members: &Members, actions: &mut Vec<Action>) {
         let (process, seen) = (&state.nodes[node], state.log.seen_by(node));
-        if !process.up || (node == OWNER && self.holds(Rule::OwnPromiseIsNone)) {
+        if !process.up || (node == OWNER && self.is_enabled(Rule::OwnFenceIgnored)) {
             return;
         }
-        for standing in seen.standing..=members.standing {
+        for generation in seen.fence_generation..=members.fence_generation {
             for incarnation in seen.running[OWNER]..=members.running[OWNER] {
-                let about = About { incarnation, standing };
-                let newer = process.promised.is_none_or(|before| before < about);
-                if newer || (!self.holds(Rule::HighestPromiseStays) && process.promised != Some(about)) {
-                    actions.push(Action::Promise(node, about));
+                let target = FenceTarget { incarnation, generation };
+                let newer = process.fence.is_none_or(|before| before < target);
+                if newer || (!self.is_enabled(Rule::NewestFenceStays) && process.fence != Some(target)) {
+                    actions.push(Action::GrantFence(node, target));
                 }
             }
         }
     }
 
-    fn at_owner(&self, state: &State, actions: &mut Vec<Action>) {
+    fn owner_actions(&self, state: &State, actions: &mut Vec<Action>) {
         for segment in 0..SEGMENTS {
             let Some(epoch) = state.serves(segment) else { continue };
             let closed = state.closed[segment] == epoch;
-            if closed && !self.holds(Rule::ClosedStaysClosed) {
+            if closed && !self.is_enabled(Rule::ClosedStaysClosed) {
                 actions.push(Action::Reopen(segment));
             }
             if !closed && self.bounds.moves {
@@ -141,25 +142,25 @@ impl Model for Takeover {
         let process = Process {
             up: true,
             incarnation: 1,
-            promised: None,
+            fence: None,
             acknowledged: Age::OLD,
             answer: None,
             lease_from: Age::OLD,
-            heard: Age::OLD,
+            answered: Age::OLD,
             leads: false,
-            promises: Vec::new(),
+            fence_grants: Vec::new(),
         };
         let leader = Process { leads: self.bounds.elections > 0, ..process.clone() };
         let segments = [Grant { epoch: 1, owned: true }; SEGMENTS];
         vec![State {
-            log: Log::new(Members { segments, running: [1; NODES], standing: 0 }),
+            log: Log::new(Members { segments, running: [1; NODES], fence_generation: 0 }),
             nodes: [process.clone(), leader, process],
             closed: [0; SEGMENTS],
             offered: [0; SEGMENTS],
             elections: 0,
             elected: None,
             checked: None,
-            left_late: false,
+            sent_late: false,
         }]
     }
 
@@ -169,10 +170,10 @@ impl Model for Takeover {
         self.commits(state, &members, &mut commits);
         actions.push(Action::Tick);
         actions.extend(commits.into_iter().map(Action::Commit));
-        VOTERS.into_iter().for_each(|voter| self.at_voter(state, voter, actions));
-        self.at_owner(state, actions);
+        VOTERS.into_iter().for_each(|voter| self.voter_actions(state, voter, actions));
+        self.owner_actions(state, actions);
         for (node, process) in state.nodes.iter().enumerate() {
-            self.promises(state, node, &members, actions);
+            self.fence_actions(state, node, &members, actions);
             if !process.up {
                 actions.push(Action::Start(node));
                 continue;
@@ -194,20 +195,20 @@ impl Model for Takeover {
                 state.nodes[voter].acknowledged = Age::NOW;
                 state.nodes[voter].answer = Some(Age::NOW);
             }
-            Action::Refuse(voter) => state.nodes[voter].heard = Age::NOW,
+            Action::Refuse(voter) => state.nodes[voter].answered = Age::NOW,
             Action::Receive(voter) => {
                 let process = &mut state.nodes[voter];
                 let sent = process.answer?;
-                let from = if self.holds(Rule::LeaseFromSending) { sent } else { Age::NOW };
+                let from = if self.is_enabled(Rule::LeaseFromSending) { sent } else { Age::NOW };
                 process.lease_from = process.lease_from.min(from);
-                process.heard = process.heard.min(sent);
+                process.answered = process.answered.min(sent);
             }
-            Action::Promise(node, about) => state.nodes[node].promise(about, node == OWNER),
+            Action::GrantFence(node, target) => state.nodes[node].grant_fence(target, node == OWNER),
             Action::Commit(command) => state.log.commit(command),
             Action::Apply(node) => {
                 state.log.apply_next(node);
-                if !self.holds(Rule::PromiseOutlivesAssign) {
-                    state.nodes[node].promised = None;
+                if !self.is_enabled(Rule::FenceOutlivesAssign) {
+                    state.nodes[node].fence = None;
                 }
             }
             Action::Crash(node) => state.crash(node),
@@ -215,7 +216,8 @@ impl Model for Takeover {
                 let process = &mut state.nodes[node];
                 process.up = true;
                 process.incarnation += 1;
-                process.acknowledged = if self.holds(Rule::UptimeBoundsAgo) { Age::NOW } else { Age::OLD };
+                process.acknowledged =
+                    if self.is_enabled(Rule::UptimeBoundsAckAge) { Age::NOW } else { Age::OLD };
                 state.log.replay(node);
             }
             Action::Close(segment) => {
@@ -232,7 +234,7 @@ impl Model for Takeover {
             Action::Check(segment) => state.checked = state.writes(segment).map(|epoch| (segment, epoch)),
             Action::Write => {
                 let (segment, epoch) = state.checked.take()?;
-                state.left_late |= epoch < state.log.committed().segments[segment].epoch;
+                state.sent_late |= epoch < state.log.committed().segments[segment].epoch;
             }
         }
         let state = self.settle(state);
@@ -241,35 +243,35 @@ impl Model for Takeover {
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
-            Property::always(SILENT, |_, state: &State| state.is_silent_where_deposed()),
+            Property::always(SILENT, |_, state: &State| state.writes_only_in_current_epochs()),
             Property::sometimes("a running owner loses a segment to another", |_, state: &State| {
                 let members = state.log.committed();
                 state.nodes[OWNER].up && members.running[OWNER] == 1 && !members.segments[0].owned
             }),
         ];
-        if self.bounds.pardons > 0 {
+        if self.bounds.unfences > 0 {
             properties
-                .push(Property::sometimes("a pardoned owner goes on in its epoch", |_, state: &State| {
-                    state.log.committed().standing > 0 && state.writes(0) == Some(1)
+                .push(Property::sometimes("an unfenced owner continues in its epoch", |_, state: &State| {
+                    state.log.committed().fence_generation > 0 && state.writes(0) == Some(1)
                 }));
         }
-        if self.bounds.pardons > 0 && self.bounds.epochs > 2 {
+        if self.bounds.unfences > 0 && self.bounds.epochs > 2 {
             properties.push(Property::sometimes(
-                "a taken segment comes back to the same process",
+                "a segment that was taken over returns to the same process",
                 |_, state: &State| state.nodes[OWNER].incarnation == 1 && state.writes(0) == Some(3),
             ));
         }
         if self.bounds.restarts > 0 {
             properties
-                .push(Property::sometimes("a restarted node takes its segment again", |_, state: &State| {
+                .push(Property::sometimes("a restarted node regains its segment", |_, state: &State| {
                     state.nodes[OWNER].incarnation > 1 && state.writes(0).is_some()
                 }));
         }
         if self.bounds.elections > 0 {
             properties.push(Property::always(NOT_SILENCED, |_, state: &State| {
-                let heard = VOTERS.iter().any(|&voter| state.nodes[voter].heard.is_within_lease());
-                let accused = state.nodes.iter().any(|process| !process.promises.is_empty());
-                !heard || accused || state.holds_lease()
+                let answered = VOTERS.iter().any(|&voter| state.nodes[voter].answered.is_within_lease());
+                let fenced = state.nodes.iter().any(|process| !process.fence_grants.is_empty());
+                !answered || fenced || state.holds_lease()
             }));
             properties.push(Property::sometimes(
                 "an owner keeps its lease through an election",
@@ -278,8 +280,8 @@ impl Model for Takeover {
         }
         if self.bounds.pauses {
             properties.push(Property::sometimes(
-                "a write leaves late, after a pause behind its check",
-                |_, state: &State| state.left_late,
+                "a write is sent late, after a pause that follows its check",
+                |_, state: &State| state.sent_late,
             ));
         }
         properties

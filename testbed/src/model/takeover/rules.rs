@@ -1,79 +1,82 @@
-//! The rules: what a voter acknowledges, which promises an `Assign` may lean on, what a node may learn late.
+//! The rules: when a voter acknowledges, which fence grants justify an `Assign`, and which commands a node may apply
+//! late.
 //!
-//! Each condition that a variant leaves out names its rule beside it.
+//! Each condition that a variant disables is marked with its `Rule`.
 
 use super::super::lease::Age;
 use super::super::log::{NODES, Node};
 use super::super::variants::Rule;
 use super::Takeover;
-use super::state::{About, Command, Members, OWNER, Promise, State, VOTERS};
+use super::state::{Command, FenceGrant, FenceTarget, Members, OWNER, State, VOTERS};
 
 impl Takeover {
-    pub fn holds(&self, rule: Rule) -> bool {
+    pub fn is_enabled(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
 
-    /// The voter's four conditions.
+    /// Evaluates the four conditions under which a voter acknowledges a probe.
     pub fn acknowledges(&self, state: &State, voter: Node) -> bool {
         let (process, owner) = (&state.nodes[voter], &state.nodes[OWNER]);
         let seen = state.log.seen_by(voter);
-        let itself = seen.running[voter] == process.incarnation || !self.holds(Rule::CommittedFirst);
+        let own_start_committed =
+            seen.running[voter] == process.incarnation || !self.is_enabled(Rule::CommittedFirst);
         let runs = seen.running[OWNER] == owner.incarnation;
-        let knows = state.log.knows(OWNER, voter, |command| matches!(command, Command::Take(_)));
-        let promised = process.promised.is_some_and(|about| about.incarnation == owner.incarnation);
-        itself && runs && (knows || !self.holds(Rule::KnowsWhatWasTaken)) && !promised
+        let up_to_date = state.log.is_up_to_date(OWNER, voter, |command| matches!(command, Command::Take(_)));
+        let fenced = process.fence.is_some_and(|target| target.incarnation == owner.incarnation);
+        own_start_committed && runs && (up_to_date || !self.is_enabled(Rule::OwnerAppliedLosses)) && !fenced
     }
 
-    /// True when apply accepts an `Assign` that leans on this promise, and the leader has waited for it.
-    pub fn counts(&self, promise: &Promise, node: Node, members: &Members) -> bool {
-        let Promise { by, about, ago } = promise;
-        (*by == members.running[node] || !self.holds(Rule::PromiserNamed))
-            && (about.incarnation == members.running[OWNER] || !self.holds(Rule::OwnerNamed))
-            && (about.standing == members.standing || !self.holds(Rule::Standing))
-            && (ago.is_past_margin() || !self.holds(Rule::LeaderWaits))
+    /// Returns whether apply accepts an `Assign` based on this fence grant, and the leader has waited long enough.
+    pub fn is_usable(&self, fence: &FenceGrant, node: Node, members: &Members) -> bool {
+        let FenceGrant { by, target, ago } = fence;
+        (*by == members.running[node] || !self.is_enabled(Rule::GranterNamed))
+            && (target.incarnation == members.running[OWNER] || !self.is_enabled(Rule::OwnerNamed))
+            && (target.generation == members.fence_generation || !self.is_enabled(Rule::GenerationNamed))
+            && (ago.is_past_margin() || !self.is_enabled(Rule::LeaderWaits))
     }
 
-    /// It will never count again: what it names is of the past.
-    pub fn is_void(&self, promise: &Promise, node: Node, members: &Members) -> bool {
-        (promise.by < members.running[node] && self.holds(Rule::PromiserNamed))
-            || (promise.about.incarnation < members.running[OWNER] && self.holds(Rule::OwnerNamed))
-            || (promise.about.standing < members.standing && self.holds(Rule::Standing))
+    /// Returns whether the fence grant can never be used again, because it names an outdated incarnation or generation.
+    pub fn is_obsolete(&self, fence: &FenceGrant, node: Node, members: &Members) -> bool {
+        (fence.by < members.running[node] && self.is_enabled(Rule::GranterNamed))
+            || (fence.target.incarnation < members.running[OWNER] && self.is_enabled(Rule::OwnerNamed))
+            || (fence.target.generation < members.fence_generation && self.is_enabled(Rule::GenerationNamed))
     }
 
-    pub fn may_take(&self, state: &State, members: &Members) -> bool {
-        let promised = |node: Node| {
+    pub fn may_take_over(&self, state: &State, members: &Members) -> bool {
+        let fenced = |node: Node| {
             let process = &state.nodes[node];
-            let leads = process.leads || self.holds(Rule::LeaseFromMajority);
-            leads && process.promises.iter().any(|promise| self.counts(promise, node, members))
+            let leads = process.leads || self.is_enabled(Rule::LeaseFromMajority);
+            leads && process.fence_grants.iter().any(|fence| self.is_usable(fence, node, members))
         };
-        let asked = if self.holds(Rule::OwnPromiseIsNone) { VOTERS[0]..NODES } else { OWNER..NODES };
-        let count = asked.filter(|&node| promised(node)).count();
-        // A leader that grants leases by itself needs nobody's promise but its own.
-        let enough = if self.holds(Rule::LeaseFromMajority) { NODES / 2 + 1 } else { 1 };
+        let asked = if self.is_enabled(Rule::OwnFenceIgnored) { VOTERS[0]..NODES } else { OWNER..NODES };
+        let count = asked.filter(|&node| fenced(node)).count();
+        // If the leader alone grants leases, its own fence grant is enough.
+        let enough = if self.is_enabled(Rule::LeaseFromMajority) { NODES / 2 + 1 } else { 1 };
         count >= enough
     }
 
-    /// The process that the log names has ended, and would-be leaders have seen its connections refused: it writes no more.
-    pub fn is_gone(&self, state: &State, members: &Members) -> bool {
+    /// Returns whether the process named in the log has exited, which leaders detect by refused connections.
+    pub fn has_exited(&self, state: &State, members: &Members) -> bool {
         let owner = &state.nodes[OWNER];
         let ended = !owner.up || owner.incarnation > members.running[OWNER];
-        ended || (owner.incarnation > 1 && !self.holds(Rule::GoneNamed))
+        ended || (owner.incarnation > 1 && !self.is_enabled(Rule::ExitNamesIncarnation))
     }
 
-    /// What happens without a choice, then the one form of what is the same.
+    /// Applies the deterministic steps, then normalizes the state.
     pub fn settle(&self, mut state: State) -> State {
         let members = state.log.committed();
         for node in 0..NODES {
-            self.apply_what_gives(&mut state, node);
+            self.apply_until_loss(&mut state, node);
             let seen = state.log.seen_by(node);
             let process = &mut state.nodes[node];
-            let ended =
-                |about: &About| about.standing < seen.standing || about.incarnation < seen.running[OWNER];
-            process.promised = process.promised.filter(|about| !ended(about));
-            let useless = |age: &Age| age.is_past_margin() && self.holds(Rule::LeaseFromSending);
+            let ended = |target: &FenceTarget| {
+                target.generation < seen.fence_generation || target.incarnation < seen.running[OWNER]
+            };
+            process.fence = process.fence.filter(|target| !ended(target));
+            let useless = |age: &Age| age.is_past_margin() && self.is_enabled(Rule::LeaseFromSending);
             process.answer = process.answer.filter(|age| !useless(age));
-            process.promises.retain(|promise| !self.is_void(promise, node, &members));
-            process.promises.sort();
+            process.fence_grants.retain(|fence| !self.is_obsolete(fence, node, &members));
+            process.fence_grants.sort();
         }
         state.log.fold();
         for (segment, grant) in members.segments.iter().enumerate() {
@@ -84,14 +87,14 @@ impl Takeover {
             state.offered[segment] = if offered { grant.epoch } else { 0 };
         }
         state.elected = state.elected.filter(|_| state.holds_lease());
-        if self.named { state } else { state.smaller_by_name() }
+        if self.named { state } else { state.canonical() }
     }
 
-    /// A node applies at once what can only add to what it may do, and learns losses as late as it likes. One that is
-    /// down, or whose start is not committed yet, does nothing that depends on it.
-    pub fn apply_what_gives(&self, state: &mut State, node: Node) {
+    /// Applies the commands that only extend what the node may do; it may apply losses arbitrarily late. A node that is
+    /// down, or whose incarnation is not committed yet, does nothing that depends on its log.
+    pub fn apply_until_loss(&self, state: &mut State, node: Node) {
         let waits = state.log.committed().running[node] != state.nodes[node].incarnation;
-        if !state.nodes[node].up || (waits && self.holds(Rule::CommittedFirst)) {
+        if !state.nodes[node].up || (waits && self.is_enabled(Rule::CommittedFirst)) {
             state.log.catch_up(node);
         }
         while let Some(command) = state.log.next(node) {

@@ -1,56 +1,56 @@
-//! What there is: the nodes, what they know, and what is on its way between them.
+//! The state of the takeover model: the nodes, their knowledge, and the messages in flight.
 
 use super::super::lease::Age;
 use super::super::log::{Log, NODES, Node, Replicated};
 
-/// The node that is watched.
+/// The node that the model follows.
 pub const OWNER: Node = 0;
-/// The others. With the owner's own vote any one of them is a majority.
+/// The other nodes. Either of them forms a majority with the owner.
 pub const VOTERS: [Node; 2] = [1, 2];
 pub const SEGMENTS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Grant {
     pub epoch: u8,
-    /// By the owner's running process; otherwise it is with somebody else, or with nobody.
+    /// The owner's running process owns the segment. Otherwise another node does, or none.
     pub owned: bool,
 }
 
-/// What the log builds.
+/// The replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Members {
     pub segments: [Grant; SEGMENTS],
     pub running: [u8; NODES],
-    /// Of the owner: pardons so far.
-    pub standing: u8,
+    /// The owner's fence generation: the number of unfences so far.
+    pub fence_generation: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Command {
-    /// An `Assign` that takes the segment from the owner after promises.
+    /// An `Assign` that takes the segment from the owner, based on fence grants.
     Take(usize),
-    /// A planned one, after the owner has closed the segment.
+    /// A planned `Assign`, after the owner has closed the segment.
     Move(usize),
-    /// One to the owner.
+    /// An `Assign` to the owner.
     Give(usize),
-    Pardon,
+    Unfence,
     Incarnate(Node, u8),
 }
 
-/// What a promise is about: acknowledge this process of the owner no more, unless pardoned.
+/// The subject of a fence: this incarnation of the owner gets no acknowledgements until it is unfenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct About {
+pub struct FenceTarget {
     pub incarnation: u8,
-    pub standing: u8,
+    pub generation: u8,
 }
 
-/// As the would-be leaders have it.
+/// A fence grant as the would-be leaders record it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Promise {
-    /// The promiser's incarnation.
+pub struct FenceGrant {
+    /// The granting voter's incarnation.
     pub by: u8,
-    pub about: About,
-    /// Since the promiser last acknowledged the owner, as it says.
+    pub target: FenceTarget,
+    /// Time since the voter last acknowledged the owner, as it reports.
     pub ago: Age,
 }
 
@@ -58,17 +58,17 @@ pub struct Promise {
 pub struct Process {
     pub up: bool,
     pub incarnation: u8,
-    /// Forgotten in a crash.
-    pub promised: Option<About>,
+    /// The active fence, which is lost in a crash.
+    pub fence: Option<FenceTarget>,
     pub acknowledged: Age,
-    /// On the way to the owner: an acknowledgement, with the age of the probe that it answers.
+    /// An acknowledgement in flight to the owner, with the age of the probe that it answers.
     pub answer: Option<Age>,
-    /// Sending time of the newest probe that the owner knows to be acknowledged by this node.
+    /// Send time of the newest probe that the owner knows this node has acknowledged.
     pub lease_from: Age,
-    /// Sending time of the newest probe that this node answered in any way.
-    pub heard: Age,
+    /// Send time of the newest probe that this node answered in any way.
+    pub answered: Age,
     pub leads: bool,
-    pub promises: Vec<Promise>,
+    pub fence_grants: Vec<FenceGrant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -80,11 +80,11 @@ pub struct State {
     /// The epoch that the proposal of that move expects.
     pub offered: [u8; SEGMENTS],
     pub elections: u8,
-    /// Since the last election, if the owner had its lease all the time.
+    /// Time since the last election, if the owner has held its lease throughout.
     pub elected: Option<Age>,
-    /// Segment and epoch of a write that was checked and has not left yet.
+    /// Segment and epoch of a write that was checked but not yet sent.
     pub checked: Option<(usize, u8)>,
-    pub left_late: bool,
+    pub sent_late: bool,
 }
 
 impl Replicated for Members {
@@ -94,7 +94,7 @@ impl Replicated for Members {
         match *command {
             Command::Take(segment) | Command::Move(segment) => self.segments[segment].next(false),
             Command::Give(segment) => self.segments[segment].next(true),
-            Command::Pardon => self.standing += 1,
+            Command::Unfence => self.fence_generation += 1,
             Command::Incarnate(node, incarnation) => {
                 self.running[node] = incarnation;
                 if node == OWNER {
@@ -112,24 +112,24 @@ impl Grant {
 }
 
 impl State {
-    /// What the owner checks before each write. Its own vote counts as now, so one more makes the majority.
+    /// The owner's check before each write. Its own vote is always current, so one more forms a majority.
     pub fn holds_lease(&self) -> bool {
         VOTERS.iter().any(|&voter| self.nodes[voter].lease_from.is_within_lease())
     }
 
-    /// The epoch in which the owner serves the segment, as far as it knows.
+    /// Returns the epoch in which the owner serves the segment, according to its applied log.
     pub fn serves(&self, segment: usize) -> Option<u8> {
         let (process, seen) = (&self.nodes[OWNER], self.log.seen_by(OWNER));
         let Grant { epoch, owned } = seen.segments[segment];
         (process.up && owned && seen.running[OWNER] == process.incarnation).then_some(epoch)
     }
 
-    /// The epoch in which the owner would write for the segment now.
+    /// Returns the epoch in which the owner would write for the segment now.
     pub fn writes(&self, segment: usize) -> Option<u8> {
         self.serves(segment).filter(|&epoch| self.holds_lease() && self.closed[segment] != epoch)
     }
 
-    pub fn is_silent_where_deposed(&self) -> bool {
+    pub fn writes_only_in_current_epochs(&self) -> bool {
         let committed = self.log.committed();
         (0..SEGMENTS).all(|at| self.writes(at).is_none_or(|epoch| epoch == committed.segments[at].epoch))
     }
@@ -138,8 +138,8 @@ impl State {
         self.nodes.iter().map(|process| process.incarnation - 1 + u8::from(!process.up)).sum()
     }
 
-    /// The voters are alike: of the two namings the smaller one.
-    pub fn smaller_by_name(self) -> State {
+    /// Returns the smaller of this state and the one with the two symmetric voters swapped.
+    pub fn canonical(self) -> State {
         const SWAPPED: [Node; NODES] = [0, 2, 1];
         let members = |members: &Members| Members {
             running: SWAPPED.map(|node| members.running[node]),
@@ -158,32 +158,32 @@ impl State {
 impl State {
     pub fn tick(&mut self) {
         for process in &mut self.nodes {
-            let stamps = [&mut process.acknowledged, &mut process.lease_from, &mut process.heard];
+            let stamps = [&mut process.acknowledged, &mut process.lease_from, &mut process.answered];
             stamps.into_iter().chain(&mut process.answer).for_each(Age::tick);
-            process.promises.iter_mut().for_each(|promise| promise.ago.tick());
+            process.fence_grants.iter_mut().for_each(|fence| fence.ago.tick());
         }
         self.elected.iter_mut().for_each(Age::tick);
     }
 
     pub fn crash(&mut self, node: Node) {
         let process = &mut self.nodes[node];
-        (process.up, process.promised, process.leads) = (false, None, false);
+        (process.up, process.fence, process.leads) = (false, None, false);
         if node == OWNER {
             self.checked = None;
             for voter in &mut self.nodes {
-                (voter.answer, voter.lease_from, voter.heard) = (None, Age::OLD, Age::OLD);
+                (voter.answer, voter.lease_from, voter.answered) = (None, Age::OLD, Age::OLD);
             }
         }
     }
 }
 
 impl Process {
-    pub fn promise(&mut self, about: About, own: bool) {
-        self.promised = Some(about);
+    pub fn grant_fence(&mut self, target: FenceTarget, own: bool) {
+        self.fence = Some(target);
         let ago = if own { Age::NOW } else { self.acknowledged };
-        let same = |promise: &Promise| promise.by == self.incarnation && promise.about == about;
-        if !self.promises.iter().any(same) {
-            self.promises.push(Promise { by: self.incarnation, about, ago });
+        let same = |fence: &FenceGrant| fence.by == self.incarnation && fence.target == target;
+        if !self.fence_grants.iter().any(same) {
+            self.fence_grants.push(FenceGrant { by: self.incarnation, target, ago });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What we tell charon: its settings as a file, connections and secrets as vici messages.
+//! Configures charon: settings as a file, connections and secrets as vici messages.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -6,40 +6,40 @@ use std::path::Path;
 use super::vici::Section;
 use crate::net::world::pontoon::PSK;
 use crate::net::world::{CLIENT, NET, NET6, POOL, POOL6, SERVICE};
-use crate::support::ca::{Authority, Issued};
+use crate::support::ca::{Ca, Issued};
 
-/// The name of the one child of every connection.
+/// The name of each connection's only Child SA.
 pub const CHILD: &str = "net";
 
-/// Settings of a charon as a whole.
+/// Global settings of a charon.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Seconds before the first retransmission; grows by 1.8 each time, as charon's default.
     pub retransmit_timeout: f64,
     pub retransmit_tries: u32,
-    /// Also logs the keys of every SA: for the second opinion on integrity values.
+    /// Also logs the keys of every SA, so that tshark can verify integrity checksums independently.
     pub log_keys: bool,
-    /// As a gateway: asks for cookies, and turns away clients of one address that come many at a time.
+    /// As a gateway: demands cookies, and limits concurrent attempts from one address.
     pub dos_protection: bool,
-    /// Octets of the longest IP packet with IKE in it; longer messages go in fragments.
+    /// Maximum size of an IP packet carrying IKE, in octets. Longer messages are fragmented.
     pub fragment_size: u32,
-    /// Can prove itself by a name and a password, with a plugin that not every machine has.
+    /// Loads the EAP plugins for password authentication, which not every host has.
     pub passwords: bool,
-    /// A connection that is like one that is up takes that one's IKE SA.
+    /// Reuses an existing IKE SA for an equivalent connection.
     pub shares_ike_sas: bool,
-    /// The strongSwan of `newer`.
+    /// Runs the strongSwan version from `newer`.
     pub newer: bool,
     pub signatures: Signatures,
 }
 
-/// How a certificate's key signs.
+/// The signature scheme for certificate authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signatures {
-    /// By the methods 1, 9 and 10.
+    /// Authentication methods 1, 9 and 10.
     Classic,
-    /// RFC 7427, RSA by PKCS #1 v1.5.
+    /// RFC 7427, with PKCS #1 v1.5 for RSA.
     Digital,
-    /// The same, RSA by PSS.
+    /// RFC 7427, with PSS for RSA.
     Pss,
 }
 
@@ -119,7 +119,7 @@ pub struct Ppk {
     pub required: bool,
 }
 
-/// One connection, for either side: with a pre-shared key where there are no certificates.
+/// A connection for either side. It uses the pre-shared key unless certificates are set.
 #[derive(Clone, Debug)]
 pub struct Connection {
     pub name: String,
@@ -128,38 +128,38 @@ pub struct Connection {
     pub local_id: String,
     pub remote_id: String,
     pub psk: String,
-    /// Proves us instead of the key.
+    /// The local certificate, used instead of the pre-shared key.
     pub own: Option<Issued>,
-    /// The authority, in PEM, whose certificate the other side must have instead of the key.
-    pub authority: Option<String>,
-    /// Name and password: prove us by EAP-MSCHAPv2 instead.
+    /// The CA, in PEM, that must have issued the peer's certificate. Replaces the pre-shared key.
+    pub ca: Option<String>,
+    /// The name and password for local authentication by EAP-MSCHAPv2.
     pub user: Option<(String, String)>,
-    /// The certificate proves us to this server by EAP-TLS: to the gateway itself, or to one behind it.
+    /// The EAP-TLS server to present the certificate to: the gateway itself, or a server behind it.
     pub server: Option<String>,
     pub ppk: Option<Ppk>,
-    /// That proves the gateway, too, and nothing else does (RFC 5998).
+    /// Authenticates the gateway by EAP only (RFC 5998).
     pub eap_only: bool,
-    /// As a gateway: who comes must have this name and password.
-    pub guest: Option<(String, String)>,
+    /// As a gateway: the name and password that clients must present.
+    pub remote_user: Option<(String, String)>,
     pub ike: String,
     pub esp: String,
-    /// Inner addresses that we ask for.
+    /// The inner addresses to request.
     pub vips: Vec<&'static str>,
-    /// As a gateway: the name of pools and their networks.
+    /// As a gateway: the pools' name prefix and their networks.
     pub pool: Option<(String, Vec<String>)>,
     pub local_ts: Vec<String>,
     pub remote_ts: Vec<String>,
-    /// Seconds of silence before it asks; 0 never.
+    /// The DPD delay in seconds. 0 disables DPD.
     pub dpd_seconds: u32,
-    /// Asks for a group of its own at every child rekey.
+    /// The Child SA rekey interval in seconds. 0 disables rekeying.
     pub rekey_seconds: u32,
     pub mobike: bool,
-    /// Connects again, for as long as it takes, when a request stays unanswered.
+    /// Reconnects indefinitely when a request times out.
     pub reconnects: bool,
 }
 
 impl Connection {
-    /// A remote-access client of the gateway at the service address, asking for IPv4 and IPv6 inside.
+    /// Returns a remote-access client of the service address that requests inner IPv4 and IPv6 addresses.
     pub fn client(name: &str) -> Connection {
         Connection {
             name: name.to_owned(),
@@ -169,12 +169,12 @@ impl Connection {
             remote_id: "gw".to_owned(),
             psk: PSK.to_owned(),
             own: None,
-            authority: None,
+            ca: None,
             user: None,
             server: None,
             ppk: None,
             eap_only: false,
-            guest: None,
+            remote_user: None,
             ike: "aes256gcm16-prfsha384-ecp384".to_owned(),
             esp: "aes128gcm16".to_owned(),
             vips: vec!["0.0.0.0", "::"],
@@ -188,7 +188,7 @@ impl Connection {
         }
     }
 
-    /// A gateway for such clients.
+    /// Returns a gateway for such clients.
     pub fn gateway() -> Connection {
         Connection {
             local_address: Some(SERVICE.into()),
@@ -209,32 +209,32 @@ impl Connection {
         self
     }
 
-    /// Proves itself by this certificate, and wants one of this authority.
-    pub fn certified(mut self, own: &Issued, authority: &Authority) -> Connection {
-        (self.own, self.authority) = (Some(own.clone()), Some(authority.certificate.clone()));
+    /// Authenticates with this certificate, and requires the peer's to be issued by `ca`.
+    pub fn with_certificate(mut self, own: &Issued, ca: &Ca) -> Connection {
+        (self.own, self.ca) = (Some(own.clone()), Some(ca.certificate.clone()));
         self
     }
 
-    /// Proves itself by a name and a password, to a gateway with a certificate of this authority.
-    pub fn with_password(mut self, name: &str, password: &str, authority: &Authority) -> Connection {
+    /// Authenticates with a name and password, to a gateway with a certificate issued by `ca`.
+    pub fn with_password(mut self, name: &str, password: &str, ca: &Ca) -> Connection {
         self.user = Some((name.to_owned(), password.to_owned()));
-        self.authority = Some(authority.certificate.clone());
+        self.ca = Some(ca.certificate.clone());
         self
     }
 
-    /// As a gateway: proves itself by this certificate, and asks for this name and password.
+    /// As a gateway: authenticates with this certificate, and requires this name and password.
     pub fn for_user(mut self, own: &Issued, (name, password): (&str, &str)) -> Connection {
-        (self.own, self.guest) = (Some(own.clone()), Some((name.to_owned(), password.to_owned())));
+        (self.own, self.remote_user) = (Some(own.clone()), Some((name.to_owned(), password.to_owned())));
         self
     }
 
-    /// Shows its certificate by EAP-TLS, to a server of this name.
-    pub fn by_eap(mut self, server: &str) -> Connection {
+    /// Presents the certificate by EAP-TLS, to the named server.
+    pub fn with_eap_tls(mut self, server: &str) -> Connection {
         self.server = Some(server.to_owned());
         self
     }
 
-    /// Binds to the client's outer address where the machine has several.
+    /// Binds to the client's outer address, for machines that have several.
     pub fn from_client_address(mut self) -> Connection {
         self.local_address = Some(CLIENT.into());
         self
@@ -252,10 +252,10 @@ impl Connection {
             .with_list("owners", if self.remote_id == "%any" { Vec::new() } else { owners })
     }
 
-    /// What charon must know besides the connection: commands with their messages.
+    /// Returns the vici commands and messages that load the connection's credentials.
     pub(super) fn credentials(&self) -> Vec<(&'static str, Section)> {
         let mut all = vec![("load-shared", self.secret())];
-        for (name, password) in self.user.iter().chain(&self.guest) {
+        for (name, password) in self.user.iter().chain(&self.remote_user) {
             let secret = Section::new()
                 .with("id", format!("eap-{}", self.name))
                 .with("type", "EAP")
@@ -273,11 +273,11 @@ impl Connection {
         }
         if let Some(own) = &self.own {
             all.push(("load-key", Section::new().with("type", "any").with("data", &own.key)));
-            let between = chain(own).skip(1);
-            all.extend(between.map(authority));
+            let intermediates = chain(own).skip(1);
+            all.extend(intermediates.map(load_ca));
         }
-        // TLS wants to know it, and the connection cannot name it.
-        all.extend(self.authority.as_deref().filter(|_| self.eap_only).map(authority));
+        // TLS needs the CA, and an EAP-only connection cannot name it.
+        all.extend(self.ca.as_deref().filter(|_| self.eap_only).map(load_ca));
         all
     }
 
@@ -285,26 +285,24 @@ impl Connection {
         if let Some((name, _)) = &self.user {
             return Section::new().with("auth", "eap-mschapv2").with("eap_id", name);
         }
-        let proof = match &self.server {
+        let auth = match &self.server {
             None => Section::new().with("auth", "pubkey"),
             Some(server) => Section::new().with("auth", "eap-tls").with("aaa_id", server),
         };
         match &self.own {
             None => Section::new().with("auth", "psk"),
-            Some(own) => proof.with_list("certs", chain(own).take(1)),
+            Some(own) => auth.with_list("certs", chain(own).take(1)),
         }
     }
 
     fn remote(&self) -> Section {
-        if self.guest.is_some() {
+        if self.remote_user.is_some() {
             return Section::new().with("auth", "eap-mschapv2").with("eap_id", "%any");
         }
-        match &self.authority {
+        match &self.ca {
             _ if self.eap_only => Section::new().with("auth", "eap-tls"),
             None => Section::new().with("auth", "psk"),
-            Some(authority) => {
-                Section::new().with("auth", "pubkey").with_list("cacerts", [authority.as_str()])
-            }
+            Some(ca) => Section::new().with("auth", "pubkey").with_list("cacerts", [ca.as_str()]),
         }
     }
 
@@ -334,7 +332,7 @@ impl Connection {
             .with("mobike", if self.mobike { "yes" } else { "no" })
             .with("unique", "no")
             .with("keyingtries", if self.reconnects { "0" } else { "1" })
-            // Our own clients trust an authority and do not say which.
+            // pontoon's clients do not name the CA that they trust.
             .with("send_cert", if self.remote_id == "%any" { "always" } else { "ifasked" })
             .with_section("local", self.local().with("id", &self.local_id))
             .with_section("remote", self.remote().with("id", &self.remote_id));
@@ -354,13 +352,13 @@ impl Connection {
     }
 }
 
-/// An authority that does not stand in a connection.
-fn authority(certificate: &str) -> (&'static str, Section) {
+/// Returns the command that loads a CA certificate not named in a connection.
+fn load_ca(certificate: &str) -> (&'static str, Section) {
     let about = Section::new().with("type", "X509").with("flag", "CA");
     ("load-cert", about.with("data", certificate))
 }
 
-/// The certificates of somebody, one PEM text each.
+/// Splits a certificate chain into one PEM text per certificate.
 fn chain(issued: &Issued) -> impl Iterator<Item = &str> {
     const END: &str = "-----END CERTIFICATE-----";
     issued.certificate.split_inclusive(END).filter(|text| text.contains(END)).map(str::trim)

@@ -1,16 +1,16 @@
-//! An unmodified strongSwan in a network namespace, its ESP in userspace (plugin `kernel-libipsec`).
+//! Runs an unmodified strongSwan in a network namespace, with userspace ESP (plugin `kernel-libipsec`).
 //!
-//! Two of them, one as the client and one as the gateway, are the baseline that we compare with; as the client of our
-//! gateway it is the judge of what we speak. What makes it work beside others on one machine:
+//! A strongSwan client and gateway form the comparison baseline. As a client of pontoon, it tests interoperability. To
+//! run beside other instances on one host, each needs:
 //!
-//! - an own `STRONGSWAN_CONF` with an own vici socket and log file, and an empty `/run` in a private mount namespace,
-//!   because the name of its process id file is compiled in;
-//! - plugins in this order: crypto, `kernel-libipsec` before `kernel-netlink` (which then does only routes and
+//! - its own `STRONGSWAN_CONF`, vici socket and log file, and an empty `/run` in a private mount namespace, because the
+//!   PID file's path is compiled in;
+//! - plugins in this order: crypto, `kernel-libipsec` before `kernel-netlink` (which then handles only routes and
 //!   addresses), `socket-default`, `updown`, `vici`;
-//! - no configuration files: connections and secrets come over vici.
+//! - no configuration files: connections and secrets are loaded over vici.
 //!
-//! libipsec does ESP in UDP only: it claims to be behind NAT, and the tunnel uses port 4500 from the second message on.
-//! Its replay window is 128 packets and it knows no extended sequence numbers.
+//! libipsec supports only ESP in UDP: it claims to be behind NAT, and the tunnel uses port 4500 from the second message
+//! on. Its replay window is 128 packets, and it has no extended sequence numbers.
 
 mod conf;
 pub mod newer;
@@ -29,7 +29,7 @@ use crate::support::exec;
 use crate::support::exec::Daemon;
 use crate::support::outcome::{Context, Result, Stop};
 
-/// A charon under way. Killed on drop.
+/// A running charon. Killed on drop.
 #[derive(Debug)]
 pub struct Charon {
     daemon: Daemon,
@@ -42,7 +42,7 @@ pub struct Charon {
 pub struct IkeSa {
     pub name: String,
     pub state: String,
-    /// charon's number of it, for `rekey_ike` and `terminate`.
+    /// charon's unique id of the SA, for `rekey_ike` and `terminate`.
     pub id: String,
     pub spi_i: String,
     pub spi_r: String,
@@ -66,7 +66,7 @@ pub struct ChildSa {
 }
 
 impl Charon {
-    /// Skips the test by name where strongSwan or its libipsec plugin is not installed.
+    /// Skips the test if strongSwan or its libipsec plugin is not installed.
     pub fn require() -> Result {
         exec::require("charon")?;
         match PLUGIN_FOLDERS.iter().any(|folder| Path::new(folder).join(LIBIPSEC).is_file()) {
@@ -75,7 +75,7 @@ impl Charon {
         }
     }
 
-    /// The same for the plugin that knows name and password; Debian has it in libcharon-extauth-plugins.
+    /// Like `require`, and also needs the EAP-MSCHAPv2 plugin, which Debian has in libcharon-extauth-plugins.
     pub fn require_passwords() -> Result {
         Charon::require()?;
         match PLUGIN_FOLDERS.iter().any(|folder| Path::new(folder).join(MSCHAPV2).is_file()) {
@@ -84,7 +84,7 @@ impl Charon {
         }
     }
 
-    /// Starts one in `namespace` with its files in `dir`; returns when it can be talked to.
+    /// Starts charon in `namespace` with its files in `dir`. Returns once vici responds.
     pub fn start(namespace: &Netns, dir: &Path, settings: &Settings) -> Result<Charon> {
         std::fs::create_dir_all(dir).context(dir.display())?;
         let mut command = namespace.command("unshare");
@@ -117,21 +117,21 @@ impl Charon {
         if let Some((pool, addresses)) = &connection.pool {
             for (name, addresses) in addresses.iter().enumerate().map(|(at, a)| (format!("{pool}{at}"), a)) {
                 let body = Section::new().with("addrs", addresses);
-                vici.must("load-pool", &Section::new().with_section(&name, body))?;
+                vici.call_ok("load-pool", &Section::new().with_section(&name, body))?;
             }
         }
         for (command, message) in connection.credentials() {
-            vici.must(command, &message)?;
+            vici.call_ok(command, &message)?;
         }
-        vici.must("load-conn", &connection.section())
+        vici.call_ok("load-conn", &connection.section())
     }
 
-    /// Forgets all secrets, keys and certificates: it would else prove itself by an older one that fits.
-    pub fn forget_credentials(&self) -> Result {
-        self.vici()?.must("clear-creds", &Section::new())
+    /// Clears all secrets, keys and certificates. Otherwise charon could authenticate with an older matching one.
+    pub fn clear_credentials(&self) -> Result {
+        self.vici()?.call_ok("clear-creds", &Section::new())
     }
 
-    /// Brings a connection up; the error is charon's own.
+    /// Initiates a connection. On failure, returns charon's error.
     pub fn initiate(&self, connection: &str) -> Result {
         self.initiate_within(connection, Duration::from_secs(20))
     }
@@ -141,28 +141,28 @@ impl Charon {
             .with("ike", connection)
             .with("child", conf::CHILD)
             .with("timeout", limit.as_millis().to_string());
-        self.vici()?.must("initiate", &message)
+        self.vici()?.call_ok("initiate", &message)
     }
 
-    /// Rekeys the child SA of a connection and waits until the old one is gone.
+    /// Rekeys the Child SA of a connection and waits until the old one is gone.
     pub fn rekey_child(&self, connection: &str) -> Result {
-        let before = self.only(connection)?;
+        let before = self.only_sa(connection)?;
         let old = before.child()?.spi_in.clone();
-        self.vici()?.must("rekey", &Section::new().with("child", conf::CHILD).with("ike", connection))?;
+        self.vici()?.call_ok("rekey", &Section::new().with("child", conf::CHILD).with("ike", connection))?;
         eventually(Duration::from_secs(15), || {
-            let now = self.only(connection)?;
+            let now = self.only_sa(connection)?;
             let child = now.child()?;
-            ensure!(child.spi_in != old && child.state == "INSTALLED", "the child is still {child:?}");
+            ensure!(child.spi_in != old && child.state == "INSTALLED", "the Child SA is still {child:?}");
             Ok(())
         })
     }
 
     /// Rekeys the IKE SA of a connection and waits until the old one is gone.
     pub fn rekey_ike(&self, connection: &str) -> Result {
-        let old = self.only(connection)?;
-        self.vici()?.must("rekey", &Section::new().with("ike", connection))?;
+        let old = self.only_sa(connection)?;
+        self.vici()?.call_ok("rekey", &Section::new().with("ike", connection))?;
         eventually(Duration::from_secs(15), || {
-            let now = self.only(connection)?;
+            let now = self.only_sa(connection)?;
             ensure!(
                 now.spi_i != old.spi_i && now.state == "ESTABLISHED",
                 "the IKE SA is still {}",
@@ -172,27 +172,27 @@ impl Charon {
         })
     }
 
-    /// Deletes the IKE SA of a connection; returns when the other side has answered.
+    /// Deletes the IKE SA of a connection, and waits for the peer's response.
     pub fn terminate(&self, connection: &str) -> Result {
         let message = Section::new().with("ike", connection).with("timeout", "20000");
-        self.vici()?.must("terminate", &message)
+        self.vici()?.call_ok("terminate", &message)
     }
 
-    /// Ends whatever there is of a connection, whether the other side answers or not.
-    pub fn forget(&self, connection: &str) -> Result {
+    /// Removes all SAs of a connection, whether or not the peer responds.
+    pub fn force_terminate(&self, connection: &str) -> Result {
         let message = Section::new().with("ike", connection).with("force", "yes").with("timeout", "-1");
         eventually(Duration::from_secs(15), || {
             let left = self.sas()?.into_iter().filter(|sa| sa.name == connection).count();
             if left == 0 {
                 return Ok(());
             }
-            // One that ended meanwhile is not found any more.
-            let _ = self.vici()?.must("terminate", &message);
+            // Fails if the SA has ended meanwhile.
+            let _ = self.vici()?.call_ok("terminate", &message);
             Err(format!("{left} IKE SAs of {connection} are left").into())
         })
     }
 
-    /// All IKE SAs.
+    /// Lists all IKE SAs.
     pub fn sas(&self) -> Result<Vec<IkeSa>> {
         let events = self.vici()?.stream("list-sas", "list-sa", &Section::new())?;
         Ok(events
@@ -201,8 +201,8 @@ impl Charon {
             .collect())
     }
 
-    /// The IKE SA of a connection, when there is exactly one.
-    pub fn only(&self, connection: &str) -> Result<IkeSa> {
+    /// Returns the IKE SA of a connection. Fails unless there is exactly one.
+    pub fn only_sa(&self, connection: &str) -> Result<IkeSa> {
         let mut sas: Vec<IkeSa> = self.sas()?.into_iter().filter(|sa| sa.name == connection).collect();
         ensure!(sas.len() == 1, "{} IKE SAs named {connection}: {sas:?}", sas.len());
         sas.pop().context("an SA")
@@ -214,7 +214,7 @@ impl Charon {
             .unwrap_or_default()
     }
 
-    /// What it has logged since `mark` (`log_length` then).
+    /// Returns the log since `mark`, an earlier `log_length`.
     pub fn log_since(&self, mark: usize) -> String {
         self.log().get(mark..).unwrap_or_default().to_owned()
     }
@@ -223,13 +223,13 @@ impl Charon {
         self.log().len()
     }
 
-    /// Waits until it logs something.
+    /// Waits until the log since `mark` contains `wanted`.
     pub fn wait_for_log(&self, mark: usize, wanted: &str, limit: Duration) -> Result {
         eventually(limit, || {
             let log = self.log_since(mark);
             ensure!(
                 log.contains(wanted),
-                "charon did not log \"{wanted}\"; its log ends:\n{}",
+                "charon did not log \"{wanted}\"; end of its log:\n{}",
                 exec::tail(&log, 12)
             );
             Ok(())
@@ -274,12 +274,12 @@ impl IkeSa {
         }
     }
 
-    /// The child SA, when there is exactly one. charon keeps a deleted one for five seconds, to receive late packets.
+    /// Returns the only Child SA. Ignores deleted ones, which charon keeps for five seconds to receive late packets.
     pub fn child(&self) -> Result<&ChildSa> {
         let mut children = self.children.iter().filter(|child| child.state != "DELETED");
         match (children.next(), children.next()) {
             (Some(child), None) => Ok(child),
-            _ => Err(format!("not one child SA but {:?}", self.children).into()),
+            _ => Err(format!("expected one Child SA, found {:?}", self.children).into()),
         }
     }
 }

@@ -1,11 +1,11 @@
-//! vici, the protocol by which charon is driven (its README in strongSwan's `src/libcharon/plugins/vici`).
+//! A client for vici, charon's control protocol (see the README in strongSwan's `src/libcharon/plugins/vici`).
 //!
 //! ```text
 //!   packet   length:32 | type:8 | name (some types) | elements
 //!   element  section start, section end, key = value, list start, list item, list end
 //! ```
 //!
-//! Speaking it ourselves saves a process per command and the guessing that `swanctl --raw` output needs.
+//! Using it directly avoids a process per command and the ambiguous output of `swanctl --raw`.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::ensure;
 use crate::support::outcome::{Context, Result, Stop};
 
-/// A message, or a part of one, in its order.
+/// A message or a nested section, with its items in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Section(pub Vec<(String, Item)>);
 
@@ -50,7 +50,7 @@ impl Section {
         self.0.iter().find(|(name, _)| name == key).map(|(_, item)| item)
     }
 
-    /// The text of a value; empty when there is none.
+    /// Returns the text of a value, or an empty string if there is none.
     pub fn text(&self, key: &str) -> &str {
         match self.get(key) {
             Some(Item::Value(text)) => text,
@@ -72,7 +72,7 @@ impl Section {
         }
     }
 
-    /// The sections in it, with their names.
+    /// Returns the nested sections with their names.
     pub fn sections(&self) -> impl Iterator<Item = (&str, &Section)> {
         self.0.iter().filter_map(|(name, item)| match item {
             Item::Section(section) => Some((name.as_str(), section)),
@@ -94,7 +94,7 @@ const EVENT_UNREGISTER: u8 = 4;
 const EVENT_CONFIRM: u8 = 5;
 const EVENT: u8 = 7;
 
-/// No answer of charon's is larger; a length beyond it means that the stream is broken.
+/// Upper bound for charon's packets. A larger length means that the stream is corrupt.
 const PACKET_MAX: usize = 16 << 20;
 
 impl Vici {
@@ -104,30 +104,30 @@ impl Vici {
         Ok(Vici { stream })
     }
 
-    /// A command that answers once.
+    /// Sends a command and returns its response.
     pub fn call(&mut self, command: &str, message: &Section) -> Result<Section> {
         self.send(REQUEST, command, message)?;
         loop {
-            let (kind, _, answer) = self.receive()?;
+            let (kind, _, response) = self.receive()?;
             match kind {
-                RESPONSE => return Ok(answer),
+                RESPONSE => return Ok(response),
                 EVENT => {}
-                _ => return Err(Stop::Failed(format!("charon refuses the command {command}"))),
+                _ => return Err(Stop::Failed(format!("charon rejected the command {command}"))),
             }
         }
     }
 
-    /// A command whose answer says `success`; its `errmsg` is the error.
-    pub fn must(&mut self, command: &str, message: &Section) -> Result {
-        let answer = self.call(command, message)?;
-        ensure!(answer.text("success") == "yes", "{command}: {}", answer.text("errmsg"));
+    /// Sends a command whose response has a `success` field. On failure, returns its `errmsg`.
+    pub fn call_ok(&mut self, command: &str, message: &Section) -> Result {
+        let response = self.call(command, message)?;
+        ensure!(response.text("success") == "yes", "{command}: {}", response.text("errmsg"));
         Ok(())
     }
 
-    /// A command that tells in events; gives them in order.
+    /// Sends a command that streams its results as events, and returns them in order.
     pub fn stream(&mut self, command: &str, event: &str, message: &Section) -> Result<Vec<Section>> {
         self.send(EVENT_REGISTER, event, &Section::new())?;
-        ensure!(self.receive()?.0 == EVENT_CONFIRM, "charon knows no event {event}");
+        ensure!(self.receive()?.0 == EVENT_CONFIRM, "charon does not support the event {event}");
         self.send(REQUEST, command, message)?;
         let mut events = Vec::new();
         loop {
@@ -135,7 +135,7 @@ impl Vici {
                 (EVENT, name, section) if name == event => events.push(section),
                 (EVENT, ..) => {}
                 (RESPONSE, ..) => break,
-                _ => return Err(Stop::Failed(format!("charon refuses the command {command}"))),
+                _ => return Err(Stop::Failed(format!("charon rejected the command {command}"))),
             }
         }
         self.send(EVENT_UNREGISTER, event, &Section::new())?;
@@ -156,7 +156,7 @@ impl Vici {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).context("vici")?;
         let length = u32::from_be_bytes(length) as usize;
-        ensure!((1..=PACKET_MAX).contains(&length), "a vici packet of {length} octets");
+        ensure!((1..=PACKET_MAX).contains(&length), "invalid vici packet length {length}");
         let mut packet = vec![0; length];
         self.stream.read_exact(&mut packet).context("vici")?;
         let kind = packet[0];
@@ -195,13 +195,13 @@ fn emit(out: &mut Vec<u8>, section: &Section) -> Result {
 }
 
 fn name_to(out: &mut Vec<u8>, name: &str) -> Result {
-    out.push(u8::try_from(name.len()).context("a name too long for vici")?);
+    out.push(u8::try_from(name.len()).context("name too long for vici")?);
     out.extend(name.as_bytes());
     Ok(())
 }
 
 fn value_to(out: &mut Vec<u8>, value: &str) -> Result {
-    out.extend(u16::try_from(value.len()).context("a value too long for vici")?.to_be_bytes());
+    out.extend(u16::try_from(value.len()).context("value too long for vici")?.to_be_bytes());
     out.extend(value.as_bytes());
     Ok(())
 }
@@ -234,7 +234,7 @@ fn parse(reader: &mut Reader<'_>, nested: bool) -> Result<Section> {
             other => return Err(format!("vici element {other}").into()),
         }
     }
-    ensure!(!nested, "a vici section without an end");
+    ensure!(!nested, "unterminated vici section");
     Ok(section)
 }
 
@@ -248,18 +248,18 @@ impl Reader<'_> {
     }
 
     fn name(&mut self) -> Result<String> {
-        let length = self.octet().context("the end of a vici packet")?;
+        let length = self.octet().context("truncated vici packet")?;
         self.take(usize::from(length))
     }
 
     fn value(&mut self) -> Result<String> {
-        let high = self.octet().context("the end of a vici packet")?;
-        let low = self.octet().context("the end of a vici packet")?;
+        let high = self.octet().context("truncated vici packet")?;
+        let low = self.octet().context("truncated vici packet")?;
         self.take(usize::from(u16::from_be_bytes([high, low])))
     }
 
     fn take(&mut self, length: usize) -> Result<String> {
-        let (text, rest) = self.0.split_at_checked(length).context("the end of a vici packet")?;
+        let (text, rest) = self.0.split_at_checked(length).context("truncated vici packet")?;
         self.0 = rest;
         Ok(String::from_utf8_lossy(text).into_owned())
     }
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sent_can_be_read() {
+    fn message_round_trips() {
         let message = Section::new()
             .with("version", "2")
             .with_list("vips", ["0.0.0.0", "::"])
@@ -279,7 +279,7 @@ mod tests {
         emit(&mut octets, &message).unwrap();
         assert_eq!(parse(&mut Reader(&octets), false).unwrap(), message);
         for end in 1..octets.len() {
-            // Every cut is either a shorter message or an error, never a panic.
+            // A truncated message yields a shorter message or an error, never a panic.
             let _ = parse(&mut Reader(&octets[..end]), false);
         }
     }

@@ -1,25 +1,25 @@
-//! What the gateway itself tells of the blocks that its log granted: the other half of the proof of I2.
+//! Reads the granted sequence number blocks from a node's log, as input to the I2 check.
 //!
-//! One line of its log per block, at level debug and target `pontoon::block`, written when the entry is applied:
+//! The node logs one line per block, at level debug and target `pontoon::block`, when it applies the entry:
 //!
 //! ```text
 //!   2026-11-23T16:45:12.123456Z DEBUG block granted spi_out=0a0b0c0d epoch=3 first=10001 last=20000
 //! ```
 //!
-//! The log file outlives a killed process, so what it granted before its end counts too.
+//! The log file outlives a killed process, so its grants still count.
 
 use crate::checkers::i2_within_blocks::Grant;
 use crate::support::outcome::{Context, Result};
 
-/// What a node must be told to log for this.
+/// The log filter that enables these lines.
 pub const LOG_FILTER: &str = "info,pontoon::block=debug";
 
-/// All blocks in a log.
+/// Parses all block grants in a log.
 pub fn grants(log: &str) -> Result<Vec<Grant>> {
-    told(log, "block granted").map(|line| grant(&line).context(line.text)).collect()
+    lines_with(log, "block granted").map(|line| grant(&line).context(line.text)).collect()
 }
 
-fn grant(line: &Line<'_>) -> Result<Grant> {
+fn grant(line: &LogLine<'_>) -> Result<Grant> {
     Ok(Grant {
         spi: u32::from_str_radix(line.field("spi_out")?, 16).context("spi_out")?,
         epoch: line.field("epoch")?.parse().context("epoch")?,
@@ -29,33 +29,33 @@ fn grant(line: &Line<'_>) -> Result<Grant> {
     })
 }
 
-/// What a node tells of itself, an event for example.
+/// One line of a node's log, such as an event.
 #[derive(Clone, Copy, Debug)]
-pub struct Line<'a> {
+pub struct LogLine<'a> {
     text: &'a str,
 }
 
-/// The lines with these words, which stand before the fields.
-pub fn told<'a>(log: &'a str, words: &'a str) -> impl Iterator<Item = Line<'a>> {
-    log.lines().filter(move |line| line.contains(words)).map(|text| Line { text })
+/// Returns the log lines that contain `words`, the text before the fields.
+pub fn lines_with<'a>(log: &'a str, words: &'a str) -> impl Iterator<Item = LogLine<'a>> {
+    log.lines().filter(move |line| line.contains(words)).map(|text| LogLine { text })
 }
 
-impl<'a> Line<'a> {
+impl<'a> LogLine<'a> {
     pub fn field(&self, name: &str) -> Result<&'a str> {
         let value = self.text.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
         value.context(format!("no {name}"))
     }
 
-    /// Microseconds since 1970, by the node's own time of day.
+    /// Returns the timestamp in microseconds since 1970, by the node's wall clock.
     pub fn at_us(&self) -> Result<u64> {
-        let moment = self.text.split_whitespace().next().context("an empty line")?;
-        microseconds(moment).context(format!("{moment} is no moment"))
+        let timestamp = self.text.split_whitespace().next().context("an empty line")?;
+        microseconds(timestamp).context(format!("{timestamp} is not a timestamp"))
     }
 }
 
-/// `2026-11-23T16:45:12.123456Z` as microseconds since 1970.
-fn microseconds(moment: &str) -> Option<u64> {
-    let (date, time) = moment.strip_suffix('Z')?.split_once('T')?;
+/// Converts `2026-11-23T16:45:12.123456Z` to microseconds since 1970.
+fn microseconds(timestamp: &str) -> Option<u64> {
+    let (date, time) = timestamp.strip_suffix('Z')?.split_once('T')?;
     let numbers = |text: &str, separator: char| -> Option<Vec<u64>> {
         text.split(separator).map(|part| part.parse().ok()).collect()
     };
@@ -63,7 +63,7 @@ fn microseconds(moment: &str) -> Option<u64> {
     let (whole, fraction) = time.split_once('.')?;
     let [hour, minute, second] = numbers(whole, ':')?.try_into().ok()?;
     let fraction: u64 = format!("{fraction:0<6}").get(..6)?.parse().ok()?;
-    // Days since 1970 by the calendar's rule; a year begins in March, so that the leap day is its last.
+    // Gregorian days since 1970. Years start in March here, so that the leap day comes last.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year.checked_sub(1)?, month + 9) };
     let leap_days = year / 4 - year / 100 + year / 400;
     let days = (365 * year + leap_days + (153 * month + 2) / 5 + day).checked_sub(719_469)?;
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments() {
+    fn timestamps_are_parsed() {
         for (text, seconds) in [
             ("1970-01-01T00:00:00.000000Z", 0),
             ("2000-02-29T12:00:00.000000Z", 951_825_600),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_in_a_log() {
+    fn block_grants_are_parsed() {
         let log = "2026-11-23T16:45:12.0Z  INFO ready\n\
                    1970-01-01T00:00:01.000005Z DEBUG block granted spi_out=0a0b0c0d epoch=3 first=1 last=10000\n";
         assert_eq!(
@@ -99,10 +99,10 @@ mod tests {
     }
 
     #[test]
-    fn events_in_a_log() {
+    fn event_fields_are_parsed() {
         let log = "1970-01-01T00:00:01.0Z  INFO handover moved from=edge-2 to=edge-1 cause=failure\n\
                    1970-01-01T00:00:02.0Z  WARN raft no-leader term=3\n";
-        let moved: Vec<Line<'_>> = told(log, "handover moved").collect();
+        let moved: Vec<LogLine<'_>> = lines_with(log, "handover moved").collect();
         assert_eq!(moved.len(), 1);
         assert_eq!((moved[0].field("from").unwrap(), moved[0].at_us().unwrap()), ("edge-2", 1_000_000));
         assert!(moved[0].field("term").is_err());

@@ -1,4 +1,4 @@
-//! Records a device to a file with tcpdump; tests that need it are skipped by name where it is missing.
+//! Captures a device's traffic to a file with tcpdump. Tests that need it are skipped if it is missing.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,25 +12,25 @@ use crate::support::exec;
 use crate::support::exec::Daemon;
 use crate::support::outcome::{Result, Stop};
 
-/// How much of each packet is kept.
+/// The part of each packet to capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extent {
+pub enum SnapLen {
     Whole,
-    /// Enough to tell two packets with the same number apart: for runs of many megabytes.
-    Heads,
+    /// Only enough to distinguish two packets with the same sequence number; for large transfers.
+    Headers,
 }
 
-/// Ethernet to the explicit IV take some 70 octets; what follows is ciphertext, which differs where the packet does.
+/// The headers from Ethernet to the explicit IV take about 70 octets. The ciphertext after them identifies the packet.
 const HEAD_LEN: usize = 192;
 
-impl Extent {
-    /// Of each packet; `None`: all of it.
+impl SnapLen {
+    /// Returns the octets captured per packet, or `None` for the whole packet.
     pub fn octets(self) -> Option<usize> {
-        (self == Extent::Heads).then_some(HEAD_LEN)
+        (self == SnapLen::Headers).then_some(HEAD_LEN)
     }
 }
 
-/// A recording under way.
+/// A running capture.
 #[derive(Debug)]
 pub struct Capture {
     recorder: Daemon,
@@ -38,24 +38,24 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Returns when the recorder listens.
+    /// Starts a capture, and returns once tcpdump is listening.
     pub fn start(namespace: &Netns, device: &str, file: &Path) -> Result<Capture> {
-        Capture::record(namespace, file, Extent::Whole, &["-i", device])
+        Capture::record(namespace, file, SnapLen::Whole, &["-i", device])
     }
 
-    /// Records what comes in on all devices of a namespace; the record says on which.
-    pub fn start_on_all(namespace: &Netns, file: &Path, extent: Extent) -> Result<Capture> {
-        Capture::record(namespace, file, extent, &["-i", "any", "-Q", "in", "-y", "LINUX_SLL2"])
+    /// Captures incoming traffic on all devices of a namespace. Each record names its device.
+    pub fn start_on_all(namespace: &Netns, file: &Path, snap_len: SnapLen) -> Result<Capture> {
+        Capture::record(namespace, file, snap_len, &["-i", "any", "-Q", "in", "-y", "LINUX_SLL2"])
     }
 
-    fn record(namespace: &Netns, file: &Path, extent: Extent, which: &[&str]) -> Result<Capture> {
+    fn record(namespace: &Netns, file: &Path, snap_len: SnapLen, which: &[&str]) -> Result<Capture> {
         exec::require("tcpdump")?;
-        // tcpdump's word for all of it.
-        let octets = extent.octets().unwrap_or(0).to_string();
+        // For tcpdump, 0 means the whole packet.
+        let octets = snap_len.octets().unwrap_or(0).to_string();
         let mut command = namespace.command("tcpdump");
-        // -U: what was seen is in the file at once; the large buffer keeps bursts.
+        // -U writes each packet immediately; the large buffer absorbs bursts.
         command.args(which).args(["-n", "-U", "-s", &octets, "-B", "65536", "-Z", "root", "-w"]).arg(file);
-        // The log of an earlier recording to the same file must not count for this one.
+        // Discard the log of an earlier capture to the same file.
         let log = file.with_extension("tcpdump.log");
         std::fs::write(&log, "")?;
         let mut recorder = Daemon::start(&mut command, &log)?;
@@ -63,25 +63,25 @@ impl Capture {
             recorder.still_running()?;
             match recorder.log().contains("listening on") {
                 true => Ok(()),
-                false => Err("tcpdump does not listen".into()),
+                false => Err("tcpdump is not listening".into()),
             }
         })?;
         Ok(Capture { recorder, file: file.to_owned() })
     }
 
-    /// Ends the recording; an error when the recorder missed packets, for then nothing is proved.
+    /// Stops the capture. Fails if tcpdump missed packets, since an incomplete capture proves nothing.
     pub fn stop(mut self) -> Result<PathBuf> {
-        // The kernel hands packets over in blocks; the last one follows within a second.
+        // The kernel delivers packets in blocks; the last one arrives within a second.
         std::thread::sleep(Duration::from_millis(1200));
         exec::signal(self.recorder.pid(), Signal::INT)?;
         eventually(Duration::from_secs(30), || match self.recorder.still_running() {
-            Ok(()) => Err(Stop::from("tcpdump does not end")),
+            Ok(()) => Err(Stop::from("tcpdump has not exited")),
             Err(_) => Ok(()),
         })?;
         let log = self.recorder.log();
         ensure!(
             log.lines().any(|line| line == "0 packets dropped by kernel"),
-            "the recording has holes: {}",
+            "the capture is incomplete: {}",
             exec::tail(&log, 4)
         );
         Ok(self.file.clone())

@@ -1,10 +1,10 @@
-//! Content that can be made anywhere and checked anywhere: a seed gives an endless stream of octets.
+//! Reproducible test data: a seed yields an endless byte stream that any endpoint can generate and verify.
 //!
-//! The generator is xorshift64*: fast, never all zeros, not compressible; nothing secret depends on it.
+//! The generator is xorshift64*: fast, never all zeros and incompressible, but not cryptographically secure.
 
 use sha2::{Digest, Sha256};
 
-/// An endless stream of octets, the same for the same seed.
+/// An endless byte stream determined by its seed.
 #[derive(Clone, Debug)]
 pub struct Content {
     state: u64,
@@ -17,7 +17,7 @@ impl Content {
         Content { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, word: [0; 8], used: 8 }
     }
 
-    /// The next octets, in place.
+    /// Fills `out` with the next bytes.
     pub fn fill(&mut self, out: &mut [u8]) {
         let mut rest = out;
         while !rest.is_empty() {
@@ -45,7 +45,7 @@ impl Content {
     }
 }
 
-/// SHA-256 of the first `length` octets of a seed, as hex.
+/// Returns the SHA-256 of the first `length` bytes of a seed's stream, in hex.
 pub fn hash(seed: u64, length: u64) -> String {
     let mut content = Content::new(seed);
     let mut hasher = Hasher::default();
@@ -60,7 +60,7 @@ pub fn hash(seed: u64, length: u64) -> String {
     hasher.hex()
 }
 
-/// SHA-256 in steps.
+/// An incremental SHA-256.
 #[derive(Clone, Debug, Default)]
 pub struct Hasher(Sha256);
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_make_the_same_stream() {
+    fn stream_is_independent_of_chunk_size() {
         let mut whole = vec![0; 1000];
         Content::new(7).fill(&mut whole);
         let (mut pieces, mut content) = (vec![0; 1000], Content::new(7));

@@ -1,5 +1,4 @@
-//! A disk that is slow, fails or is full, for one process: strace stands between the writer of its log and the kernel, and
-//! holds up the flushes or answers them itself.
+//! Simulates a slow, failing or full disk for one process: strace delays or fails the flushes of its log writer.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,52 +11,52 @@ use crate::support::outcome::{Context, Result};
 /// The thread that writes and flushes the log of a node.
 const WRITER: &str = "log-writer";
 
-/// What becomes of each flush.
+/// The fault injected into each flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    /// It takes so much longer.
+pub enum DiskFault {
+    /// The flush is delayed by this long.
     Slow(Duration),
-    /// The disk has lost what was written.
+    /// The flush fails with `EIO`.
     Fails,
-    /// There was no room for it.
+    /// The flush fails with `ENOSPC`.
     Full,
 }
 
-/// A disk in trouble, until it is dropped.
+/// An injected disk fault, active until dropped.
 #[derive(Debug)]
-pub struct Strain {
+pub struct DiskFaultGuard {
     tracer: Daemon,
 }
 
-impl Strain {
-    /// From now on for the process `pid`. `log` is for what strace says.
-    pub fn begin(pid: u32, trouble: Trouble, log: &Path) -> Result<Strain> {
+impl DiskFaultGuard {
+    /// Starts injecting the fault into process `pid`. strace writes its output to `log`.
+    pub fn start(pid: u32, fault: DiskFault, log: &Path) -> Result<DiskFaultGuard> {
         exec::require("strace")?;
-        let what = match trouble {
-            Trouble::Slow(by) => format!("delay_enter={}", by.as_micros()),
-            Trouble::Fails => "error=EIO".to_owned(),
-            Trouble::Full => "error=ENOSPC".to_owned(),
+        let what = match fault {
+            DiskFault::Slow(by) => format!("delay_enter={}", by.as_micros()),
+            DiskFault::Fails => "error=EIO".to_owned(),
+            DiskFault::Full => "error=ENOSPC".to_owned(),
         };
         let mut command = std::process::Command::new("strace");
         command.args(["-o", "/dev/null", "-e", "trace=fdatasync", "-e"]);
         command.arg(format!("inject=fdatasync:{what}")).arg("-p").arg(writer(pid)?);
-        // A word of an earlier one must not count.
+        // Discard the output of an earlier strace.
         std::fs::write(log, "").context(log.display())?;
         let mut tracer = Daemon::start(&mut command, log)?;
         eventually(Duration::from_secs(10), || {
-            // A process whose disk fails may have ended by now, and strace with it.
+            // The process may already have exited on the disk error, and strace with it.
             if !tracer.log().contains("attached") {
                 tracer.still_running()?;
-                return Err("strace does not begin".into());
+                return Err("strace has not attached".into());
             }
             Ok(())
         })?;
-        Ok(Strain { tracer })
+        Ok(DiskFaultGuard { tracer })
     }
 
-    /// The disk is sound again.
+    /// Ends the fault.
     pub fn end(mut self) -> Result {
-        // It may have ended with its process.
+        // strace may have exited with the traced process.
         if self.tracer.still_running().is_ok() {
             self.tracer.stop(Duration::from_secs(10))?;
         }

@@ -1,7 +1,7 @@
-//! Numbered datagrams and their echoes: what was lost, exactly.
+//! Measures packet loss exactly, with numbered UDP datagrams and an echo service.
 //!
-//! `ping` gives up two round trips after its last packet, so on a busy machine it takes a late answer for a lost one.
-//! Here every datagram has a number and a second to come back.
+//! `ping` gives up two round trips after its last packet, so on a busy machine it counts late replies as lost. Here,
+//! every datagram has `ECHO_TIMEOUT` to return.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::support::outcome::{Context, Result};
 /// The echo service (RFC 862).
 pub const PORT: u16 = 7;
 
-/// How long an echo may take before it counts as lost.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Time after which an echo counts as lost.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Octets that may wait for the server, as far as `net.core.rmem_max` allows: what a planned move has held comes all at once.
-const ROOM: usize = 4 << 20;
+/// The server's receive buffer, capped by `net.core.rmem_max`. Packets held during a planned move arrive in one burst.
+const RECV_BUFFER_LEN: usize = 4 << 20;
 
-/// Returns every datagram to its sender until dropped.
+/// A UDP echo server that runs until dropped.
 #[derive(Debug)]
 pub struct Echo {
     ending: Arc<AtomicBool>,
@@ -35,7 +35,7 @@ impl Echo {
         let socket = namespace.within(|| -> Result<UdpSocket> {
             let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
             socket.set_only_v6(false)?;
-            socket.set_recv_buffer_size(ROOM)?;
+            socket.set_recv_buffer_size(RECV_BUFFER_LEN)?;
             socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
             socket.set_read_timeout(Some(Duration::from_millis(50)))?;
             Ok(socket.into())
@@ -46,7 +46,7 @@ impl Echo {
             let mut buffer = [0; 2048];
             while !seen.load(Ordering::Relaxed) {
                 if let Ok((count, from)) = socket.recv_from(&mut buffer) {
-                    // An answer that cannot leave shows as a loss.
+                    // A failed send shows up as a loss.
                     let _ = socket.send_to(&buffer[..count], from);
                 }
             }
@@ -64,14 +64,14 @@ impl Drop for Echo {
     }
 }
 
-/// What became of a series.
+/// The result of a series of datagrams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Echoed {
+pub struct EchoStats {
     pub sent: u32,
     pub received: u32,
 }
 
-impl Echoed {
+impl EchoStats {
     pub fn lost(self) -> u32 {
         self.sent - self.received
     }
@@ -84,16 +84,16 @@ pub fn series(
     from: Option<IpAddr>,
     count: u32,
     interval: Duration,
-) -> Result<Echoed> {
+) -> Result<EchoStats> {
     let ending = AtomicBool::new(false);
     namespace.within(move || exchange(to, from, count, interval, &ending))?
 }
 
-/// A series without an end.
+/// A series that runs until it is stopped.
 #[derive(Debug)]
 pub struct Stream {
     ending: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Result<Echoed>>>,
+    thread: JoinHandle<Result<Result<EchoStats>>>,
 }
 
 impl Stream {
@@ -104,8 +104,8 @@ impl Stream {
         Ok(Stream { ending, thread })
     }
 
-    /// Ends it when the last echoes are in.
-    pub fn stop(self) -> Result<Echoed> {
+    /// Stops sending and waits for the last echoes.
+    pub fn stop(self) -> Result<EchoStats> {
         self.ending.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| "the stream panicked")??
     }
@@ -117,15 +117,15 @@ fn exchange(
     count: u32,
     interval: Duration,
     ending: &AtomicBool,
-) -> Result<Echoed> {
+) -> Result<EchoStats> {
     let any =
         if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((from.unwrap_or(any), 0)).context("bind")?;
     socket.connect((to, PORT)).context(format!("route to {to}"))?;
     let mut seen = std::collections::HashSet::new();
-    let mut echoed = Echoed::default();
+    let mut echoed = EchoStats::default();
     let start = Instant::now();
-    let mut give_up = start + PATIENCE;
+    let mut give_up = start + ECHO_TIMEOUT;
     loop {
         let now = Instant::now();
         let sending = echoed.sent < count && !ending.load(Ordering::Relaxed);
@@ -134,10 +134,10 @@ fn exchange(
         }
         let next = start + interval * echoed.sent;
         if sending && now >= next {
-            // A refusal of an earlier one may be told here; it is a loss like others.
+            // An error may be the ICMP rejection of an earlier datagram; it counts as a loss.
             let _ = socket.send(&echoed.sent.to_be_bytes());
             echoed.sent += 1;
-            give_up = now + PATIENCE;
+            give_up = now + ECHO_TIMEOUT;
             continue;
         }
         let until = if sending { next } else { give_up };

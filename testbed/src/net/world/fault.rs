@@ -1,4 +1,4 @@
-//! What can happen to a node, and how it comes back: for scripts and figures that do the same to each.
+//! Node faults and their repair, for scenarios and benchmarks that treat all of them alike.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,34 +7,34 @@ use super::cluster::{Cluster, Edge};
 use super::fabric::Net;
 use crate::support::outcome::Result;
 
-/// What happens to a node in the middle, and how it comes back.
+/// A fault to inject into a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     Killed,
     CutOff,
-    OuterCable,
+    OuterLinkDown,
     Stopped(Duration),
     Drained,
 }
 
 impl Fault {
-    /// Does it; returns when it is done, which for a drain is when the node owns nothing.
-    pub fn strike(self, cluster: &mut Cluster, edge: Edge) -> Result {
+    /// Injects the fault. For a drain, returns once the node owns no segments.
+    pub fn inject(self, cluster: &mut Cluster, edge: Edge) -> Result {
         match self {
             Fault::Killed => cluster.kill(edge),
             Fault::CutOff => cluster.unplug(edge),
-            Fault::OuterCable => cluster.plugged(edge, &[Net::Outside], false),
+            Fault::OuterLinkDown => cluster.set_links(edge, &[Net::Outside], false),
             Fault::Stopped(_) => cluster.pause(edge),
             Fault::Drained => cluster.drain(edge),
         }
     }
 
-    /// Ends it, so that the node takes part again.
-    pub fn mend(self, cluster: &mut Cluster, edge: Edge) -> Result {
+    /// Repairs the fault, so that the node takes part again.
+    pub fn repair(self, cluster: &mut Cluster, edge: Edge) -> Result {
         match self {
             Fault::Killed => cluster.restart(edge),
             Fault::CutOff => cluster.plug(edge),
-            Fault::OuterCable => cluster.plugged(edge, &[Net::Outside], true),
+            Fault::OuterLinkDown => cluster.set_links(edge, &[Net::Outside], true),
             Fault::Stopped(_) => cluster.resume(edge),
             Fault::Drained => cluster.undrain(edge),
         }
@@ -46,7 +46,7 @@ impl fmt::Display for Fault {
         match self {
             Fault::Killed => f.write_str("killed"),
             Fault::CutOff => f.write_str("all cables pulled"),
-            Fault::OuterCable => f.write_str("outer cable pulled"),
+            Fault::OuterLinkDown => f.write_str("outer cable pulled"),
             Fault::Stopped(time) => write!(f, "process stopped for {} s", time.as_secs()),
             Fault::Drained => f.write_str("drained"),
         }

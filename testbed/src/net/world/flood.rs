@@ -1,6 +1,6 @@
-//! A flood of IKE_SA_INIT requests from addresses that are not ours, at a steady rate.
+//! Sends IKE_SA_INIT requests from spoofed addresses at a steady rate.
 //!
-//! Every request is well formed (RFC 7296, 1.2: SA, KE, Nonce), so that it costs the receiver as much as it can.
+//! Every request is well formed (RFC 7296, 1.2: SA, KE, Nonce), to maximize the receiver's work.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
@@ -10,27 +10,27 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::content::Content;
 use crate::support::outcome::{Context, Result};
 
-/// What to send.
+/// The parameters of a flood.
 #[derive(Clone, Copy, Debug)]
 pub struct Flood {
     pub to: Ipv4Addr,
-    /// The sources: this network's 65,536 addresses, all ports.
+    /// The /16 prefix of the source addresses. Hosts and ports are random.
     pub from: [u8; 2],
     pub per_second: u32,
-    pub lasting: Duration,
+    pub duration: Duration,
 }
 
 impl Flood {
-    /// Sends from the calling thread's namespace; gives the number of packets that were sent.
+    /// Sends from the calling thread's namespace. Returns the number of packets sent.
     pub fn run(self) -> Result<u64> {
         let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).context("raw socket")?;
         let to = SocketAddr::V4(SocketAddrV4::new(self.to, 0)).into();
         let (start, mut sent) = (Instant::now(), 0u64);
         let mut random = Content::new(0xf100d);
-        while start.elapsed() < self.lasting {
+        while start.elapsed() < self.duration {
             let due = (start.elapsed().as_secs_f64() * f64::from(self.per_second)) as u64;
             for _ in sent..due {
-                // A full queue loses a packet, as a network would.
+                // A full queue drops the packet, as a network would.
                 let _ = socket.send_to(&request(self.from, self.to, &mut random), &to);
             }
             sent = sent.max(due);
@@ -40,19 +40,19 @@ impl Flood {
     }
 }
 
-/// IPv4, UDP and an IKE_SA_INIT request with random source, SPI, public value and nonce.
+/// Builds an IPv4/UDP packet with an IKE_SA_INIT request with random source, SPI, public value and nonce.
 pub fn request(from: [u8; 2], to: Ipv4Addr, random: &mut Content) -> Vec<u8> {
-    let mut dice = [0; 12];
-    random.fill(&mut dice);
+    let mut noise = [0; 12];
+    random.fill(&mut noise);
     let ike = ike_sa_init(random);
     let udp_length = 8 + ike.len();
     let mut packet = Vec::with_capacity(20 + udp_length);
     packet.extend([0x45, 0]);
     packet.extend(((20 + udp_length) as u16).to_be_bytes());
-    packet.extend([dice[0], dice[1], 0, 0, 64, 17, 0, 0, from[0], from[1], dice[2], dice[3]]);
+    packet.extend([noise[0], noise[1], 0, 0, 64, 17, 0, 0, from[0], from[1], noise[2], noise[3]]);
     packet.extend(to.octets());
     // The kernel fills the IPv4 checksum in; a UDP checksum of zero means none.
-    packet.extend(u16::from_be_bytes([dice[4] | 4, dice[5]]).to_be_bytes());
+    packet.extend(u16::from_be_bytes([noise[4] | 4, noise[5]]).to_be_bytes());
     packet.extend(500u16.to_be_bytes());
     packet.extend((udp_length as u16).to_be_bytes());
     packet.extend([0, 0]);

@@ -1,8 +1,7 @@
-//! How long this machine itself stood still: a thread that wants the processor every few milliseconds, and one that wants
-//! the disk.
+//! Measures host stalls with two threads: one that needs the CPU every few milliseconds, and one that syncs to disk.
 //!
-//! A neighbour of a virtual machine, or a kernel that writes out what a compiler has left, can stop everything for seconds.
-//! Whatever then came late says nothing about a gateway; what is never allowed, however late, is `Stop::Broken`.
+//! A noisy VM neighbour, or write-back of compiler output, can stall everything for seconds. A deadline missed during a
+//! stall says nothing about the gateway. Violations that no stall excuses are `Stop::Broken`.
 
 use std::fmt;
 use std::fs::File;
@@ -15,89 +14,86 @@ use std::time::{Duration, Instant};
 
 use crate::support::outcome::{Context, Result};
 
-/// How often a processor is wanted, and how often the disk.
-const PROCESSOR_EVERY: Duration = Duration::from_millis(2);
-const DISK_EVERY: Duration = Duration::from_millis(200);
+/// Sampling intervals for the CPU and the disk.
+const CPU_INTERVAL: Duration = Duration::from_millis(2);
+const DISK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A node of the profile `lan` is taken for dead after 50 ms of silence.
-const PROCESSOR_MAX: Duration = Duration::from_millis(50);
-/// Beyond it nothing is committed in time, by any node of this machine.
-const DISK_MAX: Duration = Duration::from_millis(500);
+/// With the `lan` profile, a node is declared dead after 50 ms of silence.
+const CPU_STALL_MAX: Duration = Duration::from_millis(50);
+/// Beyond this, no node on this host can commit in time.
+const DISK_STALL_MAX: Duration = Duration::from_millis(500);
 
-/// Watches until `end`.
+/// Measures stalls until `finish` is called.
 #[derive(Debug)]
-pub struct Watch {
+pub struct StallMonitor {
     ended: Arc<AtomicBool>,
-    processor: JoinHandle<Duration>,
+    cpu: JoinHandle<Duration>,
     disk: JoinHandle<Duration>,
 }
 
-/// The longest that each was waited for.
+/// The longest waits for the CPU and the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standstill {
-    pub processor: Duration,
+pub struct HostStall {
+    pub cpu: Duration,
     pub disk: Duration,
 }
 
-impl Watch {
-    /// `dir` is on the disk that is watched.
-    pub fn begin(dir: &Path) -> Result<Watch> {
+impl StallMonitor {
+    /// Starts measuring. `dir` must be on the disk to measure.
+    pub fn start(dir: &Path) -> Result<StallMonitor> {
         let ended = Arc::new(AtomicBool::new(false));
         let file = tempfile::tempfile_in(dir).context(dir.display())?;
-        let run = |every: Duration, wait: Box<dyn Fn() + Send>| {
+        let run = |interval: Duration, wait: Box<dyn Fn() + Send>| {
             let ended = ended.clone();
             std::thread::spawn(move || {
                 let mut longest = Duration::ZERO;
                 loop {
-                    let begun = Instant::now();
+                    let started_at = Instant::now();
                     wait();
-                    longest = longest.max(begun.elapsed());
+                    longest = longest.max(started_at.elapsed());
                     if ended.load(Ordering::Relaxed) {
                         return longest;
                     }
-                    std::thread::sleep(every);
+                    std::thread::sleep(interval);
                 }
             })
         };
-        let processor = run(Duration::ZERO, Box::new(|| std::thread::sleep(PROCESSOR_EVERY)));
-        let disk = run(DISK_EVERY, Box::new(move || write(&file)));
-        Ok(Watch { ended, processor, disk })
+        let cpu = run(Duration::ZERO, Box::new(|| std::thread::sleep(CPU_INTERVAL)));
+        let disk = run(DISK_INTERVAL, Box::new(move || write(&file)));
+        Ok(StallMonitor { ended, cpu, disk })
     }
 
-    pub fn end(self) -> Standstill {
+    pub fn finish(self) -> HostStall {
         self.ended.store(true, Ordering::Relaxed);
-        // Neither thread has anything that could panic.
+        // Neither thread can panic.
         let longest = |thread: JoinHandle<Duration>| thread.join().unwrap_or_default();
-        Standstill {
-            processor: longest(self.processor).saturating_sub(PROCESSOR_EVERY),
-            disk: longest(self.disk),
-        }
+        HostStall { cpu: longest(self.cpu).saturating_sub(CPU_INTERVAL), disk: longest(self.disk) }
     }
 }
 
-/// One block to the disk. A full disk is found out by those who need it.
+/// Writes and syncs one block. Errors are ignored: other code detects a full disk.
 fn write(file: &File) {
     let _ = file.write_at(&[0; 512], 0).and_then(|_| file.sync_data());
 }
 
-impl Standstill {
-    /// Whether what came late meanwhile may have come late for this reason.
+impl HostStall {
+    /// Returns whether the stall could explain a missed deadline.
     pub fn explains_lateness(self) -> bool {
-        self.processor > PROCESSOR_MAX || self.of_disk()
+        self.cpu > CPU_STALL_MAX || self.is_disk_stall()
     }
 
-    /// Whether no node could commit anything in time.
-    pub fn of_disk(self) -> bool {
-        self.disk > DISK_MAX
+    /// Returns whether the disk stalled so long that no node could commit in time.
+    pub fn is_disk_stall(self) -> bool {
+        self.disk > DISK_STALL_MAX
     }
 }
 
-impl fmt::Display for Standstill {
+impl fmt::Display for HostStall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "this machine let wait {} ms for a processor, {} ms for the disk",
-            self.processor.as_millis(),
+            "the host stalled up to {} ms for a CPU, {} ms for the disk",
+            self.cpu.as_millis(),
             self.disk.as_millis()
         )
     }
@@ -108,16 +104,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_long_wait_explains_lateness() {
+    fn only_long_stalls_explain_lateness() {
         let (short, long) = (Duration::from_millis(10), Duration::from_secs(2));
-        let wait = |processor, disk| Standstill { processor, disk }.explains_lateness();
+        let wait = |cpu, disk| HostStall { cpu, disk }.explains_lateness();
         assert!(!wait(short, short));
         assert!(wait(long, short) && wait(short, long));
     }
 
     #[test]
-    fn a_watch_ends_with_what_it_saw() {
-        let seen = Watch::begin(&std::env::temp_dir()).unwrap().end();
+    fn monitor_reports_disk_latency() {
+        let seen = StallMonitor::start(&std::env::temp_dir()).unwrap().finish();
         assert!(seen.disk > Duration::ZERO, "{seen}");
     }
 }

@@ -1,12 +1,12 @@
-//! A web server and its client, just large enough to move content and to hash it on both ends.
+//! A minimal HTTP server and client that transfer generated content and hash it on both ends.
 //!
 //! ```text
-//!   GET /bytes/LENGTH/SEED   that many octets of that seed (content.rs)
-//!   GET /anything            what was published there
-//!   PUT /anything            swallows the body, answers "LENGTH SHA256"
+//!   GET /bytes/LENGTH/SEED   that many bytes of that seed (content.rs)
+//!   GET /anything            the file published at that path
+//!   PUT /anything            consumes the body, responds with "LENGTH SHA256"
 //! ```
 //!
-//! The client notes the longest silence within a transfer: what a person would feel of a failure.
+//! The client records the longest stall in a transfer, which is the outage that a user would notice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -25,10 +25,10 @@ use crate::support::outcome::{Context, Result};
 
 pub const PORT: u16 = 80;
 
-/// Longest wait for a single read or write: a tunnel that stays away longer has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for a single read or write. A tunnel that is down for longer has failed.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The server, until it is dropped.
+/// An HTTP server that runs until dropped.
 #[derive(Debug)]
 pub struct Server {
     files: Files,
@@ -36,10 +36,10 @@ pub struct Server {
     thread: Option<JoinHandle<Result<()>>>,
 }
 
-/// By their paths: octets, and who has got them.
+/// Published files by path: the contents, and the addresses that have fetched them.
 type Files = Arc<Mutex<BTreeMap<String, (Vec<u8>, BTreeSet<IpAddr>)>>>;
 
-/// What a transfer came to.
+/// The result of a transfer.
 #[derive(Clone, Debug)]
 pub struct Transfer {
     pub bytes: u64,
@@ -55,14 +55,14 @@ impl Transfer {
     }
 }
 
-/// What to move: `bytes` octets of `seed`, from or to `server`; `from` chooses one of several inner addresses.
+/// A transfer of `bytes` bytes of `seed`, from or to `server`. `from` selects one of several inner addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
     pub server: IpAddr,
     pub from: Option<IpAddr>,
     pub bytes: u64,
     pub seed: u64,
-    /// Octets on the way at most, as the receive window of a download says; `None`: as the kernel likes.
+    /// Maximum bytes in flight, set through a download's receive window. `None` uses the kernel's default.
     pub in_flight: Option<usize>,
 }
 
@@ -84,7 +84,7 @@ impl Server {
         let thread = namespace.spawn(move || {
             while !seen.load(Ordering::Relaxed) {
                 match listener.accept() {
-                    // A connection that fails is the client's to notice.
+                    // The client detects a failed connection.
                     Ok((stream, peer)) => {
                         let files = published.clone();
                         drop(std::thread::spawn(move || serve(stream, peer.ip().to_canonical(), &files)));
@@ -96,13 +96,13 @@ impl Server {
         Ok(Server { files, ending, thread: Some(thread) })
     }
 
-    /// From now on this is at that path.
+    /// Publishes a file at `path`.
     pub fn publish(&self, path: &str, octets: Vec<u8>) {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         files.entry(path.to_owned()).or_default().0 = octets;
     }
 
-    /// Who has got what is at a path.
+    /// Returns the addresses that have fetched `path`.
     pub fn readers(&self, path: &str) -> BTreeSet<IpAddr> {
         let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         files.get(path).map(|(_, readers)| readers.clone()).unwrap_or_default()
@@ -120,8 +120,8 @@ impl Drop for Server {
 
 fn serve(stream: TcpStream, peer: IpAddr, files: &Files) -> Result {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let mut reader = BufReader::with_capacity(256 * 1024, stream.try_clone()?);
     let (request, length) = read_head(&mut reader)?;
     let mut words = request.split_whitespace();
@@ -161,7 +161,7 @@ fn serve(stream: TcpStream, peer: IpAddr, files: &Files) -> Result {
     }
 }
 
-/// Fetches the content from inside `namespace` and wants the right hash.
+/// Downloads the content from inside `namespace` and verifies its hash.
 pub fn download(namespace: &Netns, job: Job) -> Result<Transfer> {
     namespace.within(move || fetch(job))?
 }
@@ -171,7 +171,7 @@ pub fn download_in_background(namespace: &Netns, job: Job) -> Result<JoinHandle<
     namespace.spawn(move || fetch(job))
 }
 
-/// Sends the content from inside `namespace` and wants the server to have the right hash.
+/// Uploads the content from inside `namespace` and verifies the server's hash.
 pub fn upload(namespace: &Netns, job: Job) -> Result<Transfer> {
     namespace.within(move || put(job))?
 }
@@ -180,12 +180,12 @@ pub fn upload_in_background(namespace: &Netns, job: Job) -> Result<JoinHandle<Re
     namespace.spawn(move || put(job))
 }
 
-/// Waits for a transfer in the background.
+/// Waits for a background transfer.
 pub fn finish(transfer: JoinHandle<Result<Result<Transfer>>>) -> Result<Transfer> {
     transfer.join().map_err(|_| "the transfer panicked")??
 }
 
-/// The body of any page, for small ones.
+/// Fetches the body of a small page.
 pub fn page(namespace: &Netns, server: SocketAddr, path: &str) -> Result<String> {
     let path = path.to_owned();
     namespace.within(move || -> Result<String> {
@@ -195,7 +195,7 @@ pub fn page(namespace: &Netns, server: SocketAddr, path: &str) -> Result<String>
         let mut text = Vec::new();
         BufReader::new(&stream).read_to_end(&mut text)?;
         let text = String::from_utf8_lossy(&text).into_owned();
-        let (head, body) = text.split_once("\r\n\r\n").context("no answer")?;
+        let (head, body) = text.split_once("\r\n\r\n").context("no response")?;
         ensure!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
         Ok(body.to_owned())
     })?
@@ -222,7 +222,7 @@ fn put(job: Job) -> Result<Transfer> {
     let (_, length) = read_head(&mut reader)?;
     let mut body = String::new();
     reader.take(length).read_to_string(&mut body).context("answer")?;
-    let (bytes, sha256) = body.split_once(' ').context("not an answer")?;
+    let (bytes, sha256) = body.split_once(' ').context("malformed response")?;
     let elapsed = start.elapsed();
     let transfer = Transfer {
         bytes: bytes.parse().context("length")?,
@@ -235,9 +235,13 @@ fn put(job: Job) -> Result<Transfer> {
 }
 
 fn check(transfer: &Transfer, job: Job) -> Result {
-    ensure!(transfer.bytes == job.bytes, "{} of {} octets arrived", transfer.bytes, job.bytes);
+    ensure!(transfer.bytes == job.bytes, "{} of {} bytes arrived", transfer.bytes, job.bytes);
     let wanted = content::hash(job.seed, job.bytes);
-    ensure!(transfer.sha256 == wanted, "the content changed on the way: {} for {wanted}", transfer.sha256);
+    ensure!(
+        transfer.sha256 == wanted,
+        "the content was corrupted in transit: hash {}, expected {wanted}",
+        transfer.sha256
+    );
     Ok(())
 }
 
@@ -245,7 +249,7 @@ fn connect(job: Job) -> Result<TcpStream> {
     let server = SocketAddr::new(job.server, PORT);
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     if let Some(octets) = job.in_flight {
-        // Linux doubles it for its own use.
+        // Linux doubles this value for its own overhead.
         socket.set_recv_buffer_size(octets)?;
     }
     if let Some(from) = job.from {
@@ -255,8 +259,8 @@ fn connect(job: Job) -> Result<TcpStream> {
         .connect_timeout(&server.into(), Duration::from_secs(10))
         .context(format!("connect to {server}"))?;
     let stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -267,7 +271,7 @@ fn send_content(mut stream: &TcpStream, bytes: u64, seed: u64) -> Result {
     while left > 0 {
         let size = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
         content.fill(&mut buffer[..size]);
-        stream.write_all(&buffer[..size]).context(format!("send, {left} octets left"))?;
+        stream.write_all(&buffer[..size]).context(format!("send, {left} bytes left"))?;
         left -= size as u64;
     }
     Ok(())
@@ -279,7 +283,7 @@ fn receive(reader: &mut impl Read, length: u64) -> Result<Transfer> {
     let mut longest_silence = Duration::ZERO;
     let mut buffer = vec![0; 128 * 1024];
     while bytes < length {
-        let count = reader.read(&mut buffer).context(format!("after {bytes} of {length} octets"))?;
+        let count = reader.read(&mut buffer).context(format!("after {bytes} of {length} bytes"))?;
         if count == 0 {
             break;
         }
@@ -291,12 +295,15 @@ fn receive(reader: &mut impl Read, length: u64) -> Result<Transfer> {
     Ok(Transfer { bytes, sha256: hasher.hex(), elapsed: start.elapsed(), longest_silence })
 }
 
-/// The first line, and the length of the body.
+/// Reads an HTTP header. Returns its first line and the body length.
 fn read_head(reader: &mut impl BufRead) -> Result<(String, u64)> {
     let (mut first, mut length) = (String::new(), 0);
     loop {
         let mut line = String::new();
-        ensure!(reader.read_line(&mut line).context("head")? > 0, "the connection closed before an answer");
+        ensure!(
+            reader.read_line(&mut line).context("head")? > 0,
+            "the connection closed before the header ended"
+        );
         let line = line.trim_end();
         if line.is_empty() {
             return Ok((first, length));

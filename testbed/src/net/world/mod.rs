@@ -1,4 +1,4 @@
-//! A client, a gateway and a server, each in a network namespace, joined by virtual cables.
+//! A test network: a client, a gateway and a server, each in a network namespace, connected by veth pairs.
 //!
 //! ```text
 //!   client ---------------- gateway ---------------- server        `World::new`
@@ -8,9 +8,9 @@
 //!   192.168.77.11  .12      198.51.100.10
 //! ```
 //!
-//! The gateway owns .2 on both sides; .1 is the service address, which belongs to what is tested. Everything that a
-//! world made goes with it, also after a panic: namespaces and children are ended on drop, and `sandbox` makes sure
-//! that even a killed testbed leaves nothing on the machine.
+//! The gateway host has .2 on both sides; .1 is the service address, managed by the software under test. Namespaces and
+//! child processes are removed on drop, even after a panic, and `sandbox` ensures that a killed testbed also leaves
+//! nothing on the host.
 
 pub mod account;
 pub mod capture;
@@ -54,18 +54,18 @@ use netns::Netns;
 use pontoon::{Build, Machine};
 use site::Site;
 
-/// Where the client sits when no NAT is in between; the outer address of the NAT otherwise.
+/// The client's address, or the NAT's outer address if there is one.
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 10);
-/// The gateway's address that clients know.
+/// The gateway's outer service address.
 pub const SERVICE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
-/// The gateway machine's own outer address.
+/// The gateway host's own outer address.
 pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
-/// The gateway's inner service addresses: the server's route to the clients.
+/// The gateway's inner service addresses: the server's next hop to the clients.
 pub const INSIDE: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 1);
 pub const INSIDE6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0, 0, 0, 0, 0, 1);
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 9);
 pub const SERVER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0, 0, 0, 0, 0, 9);
-/// The protected network and the pools, as configuration files write them.
+/// The protected networks and the pools, in configuration syntax.
 pub const NET: &str = "10.10.0.0/24";
 pub const NET6: &str = "fd00:10::/64";
 pub const POOL: &str = "10.99.0.0/16";
@@ -75,50 +75,51 @@ pub const POOL6: &str = "fd00:99::/64";
 pub const OUTER_DEVICE: &str = "eth0";
 pub const INNER_DEVICE: &str = "eth1";
 
-/// Where the worlds of one scenario keep their files; the caller decides whether the folder outlives them.
+/// The environment of one scenario: its working directory and test size. The caller decides when to delete the
+/// directory.
 #[derive(Debug)]
-pub struct Bed {
+pub struct TestEnv {
     dir: PathBuf,
     worlds: Cell<u32>,
     full: bool,
 }
 
-impl Bed {
-    pub fn new(dir: &Path) -> Bed {
-        Bed { dir: dir.to_owned(), worlds: Cell::new(0), full: false }
+impl TestEnv {
+    pub fn new(dir: &Path) -> TestEnv {
+        TestEnv { dir: dir.to_owned(), worlds: Cell::new(0), full: false }
     }
 
-    /// Whether scripts run at their full size.
+    /// Sets whether scenarios run at full size.
     #[must_use]
-    pub fn full(self, full: bool) -> Bed {
-        Bed { full, ..self }
+    pub fn full(self, full: bool) -> TestEnv {
+        TestEnv { full, ..self }
     }
 
-    /// What a script does a small or a large number of times.
+    /// Returns `full` in a full-size run, and `small` otherwise.
     pub fn choose<T>(&self, small: T, full: T) -> T {
         if self.full { full } else { small }
     }
 
-    /// A folder for one more world.
-    fn new_world(&self) -> Result<PathBuf> {
+    /// Creates the directory for another test network.
+    fn new_world_dir(&self) -> Result<PathBuf> {
         self.worlds.set(self.worlds.get() + 1);
         let dir = self.path(&format!("world-{}", self.worlds.get()));
         std::fs::create_dir_all(&dir).context(dir.display())?;
         Ok(dir)
     }
 
-    /// A path in the folder of the bed itself.
+    /// Returns a path in the scenario's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// Tells the reader of the run something worth knowing: a figure, a choice.
+    /// Prints a note, such as a measurement or a choice, in the run's output.
     pub fn note(&self, text: impl std::fmt::Display) {
         println!("      {text}");
     }
 }
 
-/// One topology with its server. Fields drop in order: what runs first, then the namespaces.
+/// One topology with its server. Fields drop in order: the services first, then the namespaces.
 #[derive(Debug)]
 pub struct World {
     web: Option<Server>,
@@ -133,19 +134,19 @@ pub struct World {
 }
 
 impl World {
-    /// client - gateway - server, with a web server and an echo on the server.
-    pub fn new(bed: &Bed) -> Result<World> {
-        World::build(bed, false)
+    /// Builds client - gateway - server, with HTTP and echo services on the server.
+    pub fn new(env: &TestEnv) -> Result<World> {
+        World::build(env, false)
     }
 
-    /// Two clients behind one address translator, so that the gateway sees one outer address.
-    pub fn behind_nat(bed: &Bed) -> Result<World> {
-        World::build(bed, true)
+    /// Builds a network with two clients behind one NAT, so that the gateway sees one outer address.
+    pub fn behind_nat(env: &TestEnv) -> Result<World> {
+        World::build(env, true)
     }
 
-    fn build(bed: &Bed, with_nat: bool) -> Result<World> {
+    fn build(env: &TestEnv, with_nat: bool) -> Result<World> {
         sandbox::require_root()?;
-        let dir = bed.new_world()?;
+        let dir = env.new_world_dir()?;
         let client = Netns::create("client")?;
         let gateway = Arc::new(Netns::create("gateway")?);
         let server = Netns::create("server")?;
@@ -155,17 +156,17 @@ impl World {
         };
         let mut world = World { web: None, echo: None, client, client2, nat, gateway, server, dir };
         match world.nat {
-            Some(_) => world.cable_nat()?,
+            Some(_) => world.connect_nat()?,
             None => {
-                netns::cable(&world.client, "eth0", &world.gateway, OUTER_DEVICE)?;
+                netns::add_veth(&world.client, "eth0", &world.gateway, OUTER_DEVICE)?;
                 world.client.address("eth0", &format!("{CLIENT}/24"))?;
             }
         }
         world.gateway.address(OUTER_DEVICE, &format!("{NODE}/24"))?;
-        // Replies to anyone else leave towards the client, which stands for the internet.
+        // The client stands in for the internet, so it is the default route.
         world.gateway.ip(&format!("route add default via {CLIENT}"))?;
 
-        netns::cable(&world.server, "eth0", &world.gateway, INNER_DEVICE)?;
+        netns::add_veth(&world.server, "eth0", &world.gateway, INNER_DEVICE)?;
         world.gateway.address(INNER_DEVICE, "10.10.0.2/24")?;
         world.gateway.address(INNER_DEVICE, "fd00:10::2/64")?;
         world.server.address("eth0", &format!("{SERVER}/24"))?;
@@ -180,15 +181,15 @@ impl World {
         Ok(world)
     }
 
-    fn cable_nat(&mut self) -> Result {
+    fn connect_nat(&mut self) -> Result {
         let (Some(nat), Some(client2)) = (&self.nat, &self.client2) else {
             return Err("the world has no NAT".into());
         };
-        netns::cable(nat, "outer", &self.gateway, OUTER_DEVICE)?;
+        netns::add_veth(nat, "outer", &self.gateway, OUTER_DEVICE)?;
         nat.address("outer", &format!("{CLIENT}/24"))?;
         for (number, client) in [(1, &self.client), (2, client2)] {
             let device = format!("inner{number}");
-            netns::cable(client, "eth0", nat, &device)?;
+            netns::add_veth(client, "eth0", nat, &device)?;
             nat.address(&device, &format!("192.168.{number}.1/24"))?;
             client.address("eth0", &format!("192.168.{number}.11/24"))?;
             client.ip(&format!("route add default via 192.168.{number}.1"))?;
@@ -202,21 +203,21 @@ impl World {
         .map(drop)
     }
 
-    /// Puts the service addresses on the gateway's own devices: for gateways that are the kernel's or strongSwan's.
-    pub fn give_service_addresses_to_kernel(&self) -> Result {
+    /// Assigns the service addresses to the gateway's devices, for kernel or strongSwan gateways.
+    pub fn assign_service_addresses(&self) -> Result {
         self.gateway.address(OUTER_DEVICE, &format!("{SERVICE}/24"))?;
         self.gateway.address(INNER_DEVICE, &format!("{INSIDE}/24"))?;
         self.gateway.address(INNER_DEVICE, &format!("{INSIDE6}/64"))
     }
 
-    /// Makes packets on all cables as small as on a real wire: no segmentation offload on any end.
+    /// Disables segmentation offloads on all devices, so that packets have wire size.
     pub fn turn_offloads_off(&self) -> Result {
         self.gateway.turn_offloads_off(&[OUTER_DEVICE, INNER_DEVICE])?;
         let ends = [Some(&self.client), Some(&self.server), self.client2.as_ref()];
         ends.into_iter().flatten().try_for_each(|end| end.turn_offloads_off(&["eth0"]))
     }
 
-    /// Records what crosses the outer cable until the capture is stopped.
+    /// Captures the traffic on the outer link until the capture is stopped.
     pub fn capture_outside(&self) -> Result<Capture> {
         Capture::start(&self.gateway, OUTER_DEVICE, &self.path("outside.pcap"))
     }
@@ -225,7 +226,7 @@ impl World {
         Capture::start(&self.gateway, INNER_DEVICE, &self.path("inside.pcap"))
     }
 
-    /// The machine between the cables, for a node of ours.
+    /// Returns the gateway host's settings for a pontoon node.
     pub fn machine(&self) -> Machine {
         Machine {
             namespace: self.gateway.clone(),
@@ -240,26 +241,26 @@ impl World {
         }
     }
 
-    /// A path inside the world's own folder.
+    /// Returns a path in this network's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// One `ping`, then `count` datagrams that must all come back.
+    /// Sends one `ping`, then `count` datagrams that must all be echoed.
     pub fn ping(&self, to: IpAddr, count: u32) -> Result {
         self.client.run("ping", &["-n", "-q", "-c", "1", "-W", "3", &to.to_string()])?;
         echo_from(&self.client, to, None, count)
     }
 }
 
-/// Datagrams from `namespace`, all of which must come back.
+/// Sends `count` datagrams from `namespace`, all of which must be echoed.
 pub fn echo_from(namespace: &Netns, to: IpAddr, from: Option<IpAddr>, count: u32) -> Result {
     let echoed = echo::series(namespace, to, from, count, Duration::from_millis(20))?;
     ensure!(echoed.lost() == 0, "{} of {} datagrams to {to} were lost", echoed.lost(), echoed.sent);
     Ok(())
 }
 
-/// Tries until it holds or the time is over; the last refusal is the error.
+/// Retries `attempt` until it succeeds or `limit` elapses. Returns the last error on timeout.
 pub fn eventually<T>(limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let start = std::time::Instant::now();
     loop {

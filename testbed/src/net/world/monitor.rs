@@ -10,7 +10,7 @@ use super::pontoon::{METRICS, Pontoon};
 use crate::ensure;
 use crate::support::outcome::{Context, Result};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit code of `status --check` for a node with a warning or a critical code.
 const DEGRADED: i32 = 8;
@@ -23,11 +23,11 @@ pub struct Monitor<'a> {
 }
 
 impl Monitor<'_> {
-    /// The status code and the body of a GET request.
+    /// Sends a GET request. Returns the status code and the body.
     pub fn get(&self, path: &'static str) -> Result<(u16, String)> {
         self.machine.within(move || -> Result<(u16, String)> {
             let mut stream = TcpStream::connect(METRICS).context("connect")?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             write!(stream, "GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")?;
             let mut text = String::new();
             stream.read_to_string(&mut text).context(path)?;
@@ -38,17 +38,17 @@ impl Monitor<'_> {
 
     /// Waits until `status`, `status --check`, `/healthz` and `/metrics` all report `code`. Returns its text.
     pub fn wait_raised(&self, code: &str, severity: &str) -> Result<String> {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let status = self.node.json(&["status"])?;
             let health = status["health"].as_array().context("no health in the status")?;
             let entry =
                 health.iter().find(|it| it["code"] == code).context(format!("no {code} in {health:?}"))?;
             ensure!(entry["severity"] == severity, "{entry}");
-            let exit = self.node.tell(&["status", "--check"])?.code;
+            let exit = self.node.cli(&["status", "--check"])?.code;
             ensure!(exit == Some(DEGRADED), "status --check exits with {exit:?} despite {code}");
             let (http, body) = self.get("/healthz")?;
             let expected = if health.iter().any(|it| it["severity"] == "critical") { 503 } else { 200 };
-            ensure!(http == expected && body.contains(code), "/healthz answers {http}: {body}");
+            ensure!(http == expected && body.contains(code), "/healthz returned {http}: {body}");
             ensure!(self.gauge(code)? == 1.0, "the metric of {code} is not 1");
             Ok(entry["text"].as_str().context("no text")?.to_owned())
         })
@@ -56,9 +56,12 @@ impl Monitor<'_> {
 
     /// Waits until `/healthz` and `/metrics` no longer report `code`.
     pub fn wait_cleared(&self, code: &str) -> Result {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let (_, body) = self.get("/healthz")?;
-            ensure!(!body.contains(&format!(" {code}:")) && self.gauge(code)? == 0.0, "{code} stays: {body}");
+            ensure!(
+                !body.contains(&format!(" {code}:")) && self.gauge(code)? == 0.0,
+                "{code} is still raised: {body}"
+            );
             Ok(())
         })
     }

@@ -1,5 +1,5 @@
-//! A translator between the client and the outside that keeps no state of its own: its one mapping of ports is a rule,
-//! so that a test can change it from one packet to the next, as a NAT does that has forgotten its client.
+//! A stateless NAT between the client and the outside. Its only port mapping is a rule, so a test can change it between
+//! two packets, like a NAT whose mapping has expired.
 //!
 //! ```text
 //!   client 192.168.1.11 ── .1 nat .10 ── outside        4500 <-> the mapped port, 500 <-> the mapped port - 4000
@@ -12,15 +12,15 @@ use crate::support::outcome::Result;
 
 const INNER: &str = "192.168.1.11";
 const ROUTER: &str = "192.168.1.1";
-/// The port that stands for the client's 4500 at first.
+/// The initial mapping of the client's port 4500.
 pub const FIRST_PORT: u16 = 40_000;
 
-/// The namespace between the client and the outside network.
+/// Creates the NAT namespace between the client and the outside network.
 pub fn between(fabric: &mut Fabric, client: &Netns) -> Result<Netns> {
     let nat = Netns::create("nat")?;
     fabric.connect(&Port::new(Net::Outside, "nat"), &nat, "outer")?;
     nat.address("outer", &format!("{CLIENT}/24"))?;
-    netns::cable(client, "eth0", &nat, "inner")?;
+    netns::add_veth(client, "eth0", &nat, "inner")?;
     nat.address("inner", &format!("{ROUTER}/24"))?;
     client.address("eth0", &format!("{INNER}/24"))?;
     client.ip(&format!("route add default via {ROUTER}"))?;
@@ -29,7 +29,7 @@ pub fn between(fabric: &mut Fabric, client: &Netns) -> Result<Netns> {
     Ok(nat)
 }
 
-/// From the next packet on `port` stands for the client's port 4500, and nothing for the one before.
+/// Maps the client's port 4500 to `port` from the next packet on, replacing the previous mapping.
 pub fn map(nat: &Netns, port: u16) -> Result {
     let ike = port - 4_000;
     let rules = format!(

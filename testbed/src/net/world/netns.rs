@@ -1,6 +1,7 @@
-//! Network namespaces by the `ip` command, and threads of our own inside them.
+//! Creates network namespaces with the `ip` command, and runs commands and threads in them.
 //!
-//! Names carry our process id, so that two testbeds never meet. Addresses exist only inside the namespaces.
+//! Names include the process id, so that concurrent testbeds do not collide. Addresses exist only inside the
+//! namespaces.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -40,19 +41,19 @@ impl Netns {
         &self.name
     }
 
-    /// A command that will run inside.
+    /// Returns a command that runs in the namespace.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name, program]);
         command
     }
 
-    /// Runs a program inside to its successful end and gives what it printed.
+    /// Runs a program in the namespace and returns its output. Fails if the program does.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         exec::run(self.command(program).args(arguments))
     }
 
-    /// `ip -n NAME ...` with the words of `line`.
+    /// Runs `ip -n NAME` with the words of `line`.
     pub fn ip(&self, line: &str) -> Result<String> {
         exec::run(Command::new("ip").args(["-n", &self.name]).args(line.split_whitespace()))
     }
@@ -67,7 +68,7 @@ impl Netns {
         self.run("sysctl", &["-q", "-w", &format!("{key}={value}")]).map(drop)
     }
 
-    /// Makes packets as small as on a real wire: no segmentation offload on these devices.
+    /// Disables segmentation offloads on these devices, so that packets have wire size.
     pub fn turn_offloads_off(&self, devices: &[&str]) -> Result {
         for device in devices {
             let switches = "tso off gso off gro off tx-udp-segmentation off";
@@ -77,8 +78,8 @@ impl Netns {
         Ok(())
     }
 
-    /// Runs a closure on a thread of its own inside the namespace: sockets that it opens belong there, and stay
-    /// there when they are handed out.
+    /// Runs a closure on a new thread in the namespace. Sockets that it opens stay in the namespace, even if they are
+    /// passed to other threads.
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -101,7 +102,7 @@ impl Netns {
 
 impl Drop for Netns {
     fn drop(&mut self) {
-        // Best effort: a drop may follow a failure of any of these.
+        // Best effort: the drop may follow a failed setup.
         if let Ok(pids) = exec::run(Command::new("ip").args(["netns", "pids", &self.name])) {
             let own = std::process::id();
             for pid in pids.lines().filter_map(|line| line.trim().parse().ok()).filter(|&pid| pid != own) {
@@ -112,8 +113,8 @@ impl Drop for Netns {
     }
 }
 
-/// A virtual cable between two namespaces, both ends up.
-pub fn cable(one: &Netns, device: &str, other: &Netns, other_device: &str) -> Result {
+/// Connects two namespaces with a veth pair, both ends up.
+pub fn add_veth(one: &Netns, device: &str, other: &Netns, other_device: &str) -> Result {
     one.ip(&format!("link add {device} type veth peer name {other_device} netns {}", other.name))?;
     one.ip(&format!("link set {device} up"))?;
     other.ip(&format!("link set {other_device} up")).map(drop)

@@ -10,7 +10,7 @@ use crate::support::exec::Daemon;
 use crate::support::outcome::{Result, Stop};
 
 const PROGRAM: &str = "/lib/systemd/systemd-networkd";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs in a private mount namespace and hides the machine's configuration and bus. With a read-only /sys networkd does not
 /// wait for udev.
@@ -51,7 +51,7 @@ impl Networkd {
     }
 
     fn wait_for(&mut self, text: &str, mark: usize) -> Result {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             self.daemon.still_running()?;
             ensure!(self.daemon.log()[mark..].contains(text), "networkd has not logged {text:?}");
             Ok(())

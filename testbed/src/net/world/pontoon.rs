@@ -1,7 +1,7 @@
-//! A node of ours on its machine: writes its files, runs the built program, talks to it as an administrator would.
+//! Runs a pontoon node: writes its files, starts the built program, and controls it as an administrator would.
 //!
-//! Nothing here knows more about the program than `pontoon help` and its documents tell. One machine is enough for a
-//! cluster of one (`Pontoon::start`); `cluster` makes several.
+//! It uses only the documented CLI and its output. `Pontoon::start` creates a single-node cluster; see `cluster` for
+//! several nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -20,42 +20,42 @@ use crate::support::exec;
 use crate::support::exec::Daemon;
 use crate::support::outcome::{Context, Result, Stop};
 
-/// How long a daemon may take to be there; a debug build on a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time allowed for a daemon to become reachable. A debug build on a busy machine is slow.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The secret of all clients; `gateway.toml` names its file `clients.psk`.
 pub const PSK: &str = "correct horse battery staple";
 pub const METRICS: &str = "127.0.0.1:9477";
 
-/// Where a node runs, and what its `node.toml` has of its own.
+/// A node's namespace and its node-specific `node.toml` settings.
 #[derive(Clone, Debug)]
 pub struct Machine {
     pub namespace: Arc<Netns>,
     /// The node's name.
     pub name: String,
-    /// Where the other nodes reach it.
+    /// The address at which other nodes reach this one.
     pub advertise: Ipv4Addr,
     pub steering: &'static str,
-    /// Of `[timing]`.
+    /// The `[timing]` profile.
     pub profile: &'static str,
-    /// Its time of day can be turned: see `clock`.
+    /// Whether its wall clock can be shifted; see `clock`.
     pub own_clock: bool,
-    /// Which build of ours it has at first.
+    /// The initial build.
     pub build: Build,
-    /// Whose service addresses it has.
+    /// The site whose service addresses it uses.
     pub site: Site,
-    /// For its files; must be there only when it starts.
+    /// The directory for its files; created when the node starts.
     pub dir: PathBuf,
 }
 
-/// A node with its folder, running or not.
+/// A node and its directory, whether running or not.
 #[derive(Debug)]
 pub struct Pontoon {
     daemon: Option<Daemon>,
     machine: Machine,
     log: PathBuf,
-    /// What a service manager sets for the daemon.
+    /// Environment variables that a service manager would set.
     environment: Vec<(&'static str, String)>,
-    /// Which build of ours the machine has.
+    /// The currently installed build.
     build: Build,
 }
 
@@ -63,9 +63,9 @@ pub struct Pontoon {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
     Current,
-    /// The same, told to be of the next cluster version (`raft::state::speaks`).
+    /// The current build, posing as the next cluster version (`raft::state::speaks`).
     Next,
-    /// The same, told to make its blocks and snapshots tiny (`ipsec::tiny`).
+    /// The current build, with tiny blocks and snapshots (`ipsec::tiny`).
     Tiny,
     /// The last release: see `released_program`.
     Released,
@@ -82,9 +82,9 @@ impl Build {
     }
 }
 
-/// What a command of ours printed and how it ended.
+/// The exit code and output of a CLI command.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct CliOutput {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
@@ -94,19 +94,19 @@ impl Pontoon {
     /// Starts a node, makes it a cluster of one, applies the gateway configuration, waits until it is ready.
     pub fn start(world: &World, gateway_toml: &str) -> Result<Pontoon> {
         let mut node = Pontoon::start_empty(world)?;
-        node.must(&["init", "--name", "test"])?;
+        node.cli_ok(&["init", "--name", "test"])?;
         node.apply(gateway_toml)?;
         node.wait_ready()?;
         node.still_running()?;
         Ok(node)
     }
 
-    /// Starts a node that is no member of anything yet.
+    /// Starts a node that is not a member of any cluster.
     pub fn start_empty(world: &World) -> Result<Pontoon> {
         Pontoon::on(world.machine())
     }
 
-    /// Starts a node on a machine; what it was before is in the machine's folder, if anything.
+    /// Starts a node on a machine, reusing any state in the machine's directory.
     pub fn on(machine: Machine) -> Result<Pontoon> {
         let dir = &machine.dir;
         std::fs::create_dir_all(dir).context(dir.display())?;
@@ -136,7 +136,7 @@ impl Pontoon {
             command.env(variable, "1");
         }
         if self.machine.own_clock {
-            clock::give(&mut command, &self.clock())?;
+            clock::attach(&mut command, &self.clock())?;
         }
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         self.daemon = Some(Daemon::start(&mut command, &self.log)?);
@@ -151,16 +151,16 @@ impl Pontoon {
         self.machine.own_clock
     }
 
-    /// Turns the time of day of a node that has its own.
-    pub fn turn_clock(&self, hours: i32) -> Result {
-        clock::turn(&self.clock(), hours)
+    /// Offsets the wall clock of a node that has its own.
+    pub fn set_clock_offset(&self, hours: i32) -> Result {
+        clock::set_offset(&self.clock(), hours)
     }
 
     pub fn wait_reachable(&mut self) -> Result {
-        eventually(PATIENCE, || {
+        eventually(START_TIMEOUT, || {
             self.still_running()?;
-            let told = self.tell(&["status"])?;
-            ensure!(told.code == Some(0), "status: {}{}", told.stderr, told.stdout);
+            let output = self.cli(&["status"])?;
+            ensure!(output.code == Some(0), "status: {}{}", output.stderr, output.stdout);
             Ok(())
         })
     }
@@ -170,126 +170,125 @@ impl Pontoon {
         let file = self.machine.dir.join("gateway.toml");
         std::fs::write(&file, gateway_toml).context("gateway.toml")?;
         std::fs::write(self.machine.dir.join("clients.psk"), PSK).context("clients.psk")?;
-        self.must(&["config", "apply", &file.to_string_lossy()]).map(drop)
+        self.cli_ok(&["config", "apply", &file.to_string_lossy()]).map(drop)
     }
 
     pub fn wait_ready(&self) -> Result {
-        self.must(&["wait", "--for", "ready", "--timeout", "30s"]).map(drop)
+        self.cli_ok(&["wait", "--for", "ready", "--timeout", "30s"]).map(drop)
     }
 
-    /// How it has ended where nobody wanted that.
-    pub fn ended(&self) -> Option<String> {
-        self.daemon
-            .as_ref()
-            .filter(|daemon| daemon.has_ended())
-            .map(|daemon| format!("it has ended by itself; its log ends:\n{}", exec::tail(&daemon.log(), 15)))
+    /// Describes the daemon's exit, if it has exited unexpectedly.
+    pub fn unexpected_exit(&self) -> Option<String> {
+        self.daemon.as_ref().filter(|daemon| daemon.has_exited()).map(|daemon| {
+            format!("the daemon exited unexpectedly; end of its log:\n{}", exec::tail(&daemon.log(), 15))
+        })
     }
 
-    /// SIGKILL, in the middle of whatever it does.
+    /// Kills the daemon with SIGKILL.
     pub fn kill(&mut self) -> Result {
-        self.daemon.take().context("the node does not run")?.kill()
+        self.daemon.take().context("the node is not running")?.kill()
     }
 
-    /// Starts it again on the data that it left.
+    /// Restarts the daemon on its existing data.
     pub fn restart(&mut self) -> Result {
-        ensure!(self.daemon.is_none(), "the node still runs");
+        ensure!(self.daemon.is_none(), "the node is still running");
         self.run()
     }
 
-    /// Puts another build on the machine: the next start is of it.
+    /// Selects the build for the next start.
     pub fn install(&mut self, build: Build) {
         self.build = build;
     }
 
-    /// The daemon is told this from its next start on.
+    /// Sets the daemon's environment from its next start on.
     pub fn supervise(&mut self, environment: Vec<(&'static str, String)>) {
         self.environment = environment;
     }
 
-    /// Removes what it keeps, while it does not run.
-    pub fn forget(&self) -> Result {
-        ensure!(self.daemon.is_none(), "the node still runs");
+    /// Deletes the data directory of a stopped node.
+    pub fn delete_data(&self) -> Result {
+        ensure!(self.daemon.is_none(), "the node is still running");
         let data = self.data_dir();
         std::fs::remove_dir_all(&data).context(data.display())
     }
 
-    /// After a restart: waits for the local API, then for `ready`.
+    /// Waits for the local API and then for `ready`, as needed after a restart.
     pub fn wait_ready_again(&mut self) -> Result {
         self.wait_reachable()?;
         self.wait_ready()
     }
 
-    /// SIGTERM; an error when it does not end properly.
+    /// Stops the daemon with SIGTERM. Fails unless it exits cleanly.
     pub fn stop(&mut self) -> Result {
-        let status = self.daemon.take().context("the node does not run")?.stop(Duration::from_secs(20))?;
-        ensure!(status.success(), "it ended with {status}: {}", exec::tail(&self.log(), 5));
+        let status = self.daemon.take().context("the node is not running")?.stop(Duration::from_secs(20))?;
+        ensure!(status.success(), "the daemon exited with {status}: {}", exec::tail(&self.log(), 5));
         Ok(())
     }
 
-    /// Waits until it has ended by itself.
-    pub fn wait_end(&mut self, limit: Duration) -> Result<std::process::ExitStatus> {
-        let status = self.daemon.as_mut().context("the node does not run")?.wait_end(limit)?;
+    /// Waits for the daemon to exit.
+    pub fn wait_exit(&mut self, limit: Duration) -> Result<std::process::ExitStatus> {
+        let status = self.daemon.as_mut().context("the node is not running")?.wait_exit(limit)?;
         self.daemon = None;
         Ok(status)
     }
 
     pub fn still_running(&mut self) -> Result {
-        self.daemon.as_mut().context("the node does not run")?.still_running()
+        self.daemon.as_mut().context("the node is not running")?.still_running()
     }
 
-    /// Its commands, for who uses them while faults are done to the node.
-    pub fn tool(&self) -> Tool {
-        Tool {
+    /// Returns a CLI handle that can be used while faults are injected into the node.
+    pub fn cli_handle(&self) -> CliHandle {
+        CliHandle {
             name: self.machine.name.clone(),
             namespace: self.machine.namespace.clone(),
             socket: self.machine.dir.join("control.sock"),
         }
     }
 
-    /// Runs one of its commands and gives what came of it.
-    pub fn tell(&self, arguments: &[&str]) -> Result<Told> {
-        self.tool().tell(arguments)
+    /// Runs a CLI command and returns its exit code and output.
+    pub fn cli(&self, arguments: &[&str]) -> Result<CliOutput> {
+        self.cli_handle().run(arguments)
     }
 
-    /// Starts one of its commands and does not wait for it; it ends when the handle is dropped.
-    pub fn begin(&self, arguments: &[&str]) -> Result<Daemon> {
-        Daemon::start(&mut self.tool().command(arguments)?, &self.machine.dir.join("output"))
+    /// Starts a CLI command in the background. It is killed when the handle is dropped.
+    pub fn spawn_cli(&self, arguments: &[&str]) -> Result<Daemon> {
+        Daemon::start(&mut self.cli_handle().command(arguments)?, &self.machine.dir.join("output"))
     }
 
-    /// Runs a command that must succeed; gives its standard output.
-    pub fn must(&self, arguments: &[&str]) -> Result<String> {
-        let told = self.tell(arguments)?;
+    /// Runs a CLI command that must succeed, and returns its standard output.
+    pub fn cli_ok(&self, arguments: &[&str]) -> Result<String> {
+        let output = self.cli(arguments)?;
         ensure!(
-            told.code == Some(0),
-            "`pontoon {}` ended with {:?}: {}{}",
+            output.code == Some(0),
+            "`pontoon {}` exited with {:?}: {}{}",
             arguments.join(" "),
-            told.code,
-            told.stderr,
-            told.stdout
+            output.code,
+            output.stderr,
+            output.stdout
         );
-        Ok(told.stdout)
+        Ok(output.stdout)
     }
 
-    /// The document that a command prints.
+    /// Runs a CLI command with JSON output and parses the result.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
         let arguments: Vec<&str> = ["-o", "json"].iter().chain(arguments).copied().collect();
-        let text = self.must(&arguments)?;
+        let text = self.cli_ok(&arguments)?;
         serde_json::from_str(&text).context(format!("{arguments:?} did not print JSON: {text}"))
     }
 
-    /// The IKE SAs, as `pontoon sas` shows them.
+    /// Returns the IKE SAs, as `pontoon sas` shows them.
     pub fn sas(&self) -> Result<Vec<Value>> {
         let document = self.json(&["sas"])?;
         document["sas"].as_array().cloned().context("no list of SAs")
     }
 
-    /// The events so far, one document each.
+    /// Returns the events so far, one document each.
     pub fn events(&self) -> Result<Vec<Value>> {
-        let text = self.must(&["-o", "json", "events"])?;
+        let text = self.cli_ok(&["-o", "json", "events"])?;
         text.lines().map(|line| serde_json::from_str(line).context(line)).collect()
     }
 
-    /// The sum of a metric over its labels, or of those lines that contain `label`.
+    /// Returns the sum of a metric's samples whose line contains `label`.
     pub fn metric(&self, name: &str, label: &str) -> Result<f64> {
         let text = self.metrics()?;
         let mut found = text.lines().filter_map(|line| {
@@ -301,25 +300,25 @@ impl Pontoon {
         Ok(first + found.sum::<f64>())
     }
 
-    /// The counters of dropped packets that are not zero, as the metrics print them.
+    /// Returns the metric lines of the non-zero drop counters.
     pub fn drops(&self) -> Result<Vec<String>> {
         let text = self.metrics()?;
         let dropped = text.lines().filter(|line| line.contains("dropped") && !line.starts_with('#'));
         Ok(dropped.filter(|line| !line.ends_with(" 0")).map(str::to_owned).collect())
     }
 
-    /// Everything at `/metrics`.
+    /// Fetches `/metrics`.
     pub fn metrics(&self) -> Result<String> {
         let address: SocketAddr = METRICS.parse().context("address")?;
         http::page(&self.machine.namespace, address, "/metrics")
     }
 
     pub fn resident_kib(&self) -> Result<u64> {
-        self.daemon.as_ref().context("the node does not run")?.resident_kib()
+        self.daemon.as_ref().context("the node is not running")?.resident_kib()
     }
 
     pub fn cpu_seconds(&self) -> Result<f64> {
-        self.daemon.as_ref().context("the node does not run")?.cpu_seconds()
+        self.daemon.as_ref().context("the node is not running")?.cpu_seconds()
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -345,26 +344,26 @@ fn inside(namespace: &Netns, program: &Path) -> Command {
     command
 }
 
-/// The commands of one node, as an administrator gives them on its machine.
+/// Runs CLI commands against one node, on its machine.
 #[derive(Clone, Debug)]
-pub struct Tool {
+pub struct CliHandle {
     pub name: String,
     namespace: Arc<Netns>,
     socket: PathBuf,
 }
 
-impl Tool {
+impl CliHandle {
     fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = inside(&self.namespace, &program()?);
         command.arg("--socket").arg(&self.socket).args(arguments);
         Ok(command)
     }
 
-    /// Runs a command and gives what came of it.
-    pub fn tell(&self, arguments: &[&str]) -> Result<Told> {
+    /// Runs a command and returns its exit code and output.
+    pub fn run(&self, arguments: &[&str]) -> Result<CliOutput> {
         let mut command = self.command(arguments)?;
         let output = command.output().context(exec::show(&command))?;
-        Ok(Told {
+        Ok(CliOutput {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -402,22 +401,22 @@ profile  = "{profile}"
     )
 }
 
-/// The built program beside this one.
+/// Finds the `pontoon` program built beside this one.
 pub fn program() -> Result<PathBuf> {
     let own = exec::own_program()?;
-    let folder = own.parent().context("a folder")?;
+    let folder = own.parent().context("the testbed program has no parent directory")?;
     let candidates = [folder.join("pontoon"), folder.join("../pontoon")];
     let found = candidates.into_iter().find(|path| path.is_file());
     found.context("the program `pontoon` is not built; cargo netns, or chaos, builds it")
 }
 
-/// The `pontoon` of the last release, which `PONTOON_RELEASED` names. A scenario that needs it is skipped without.
+/// Returns the `pontoon` of the last release, named by `PONTOON_RELEASED`. Skips the scenario if that is unset.
 pub fn released_program() -> Result<PathBuf> {
     let missing = || Stop::Skipped("PONTOON_RELEASED does not name the program of the last release".into());
     std::env::var_os("PONTOON_RELEASED").map(PathBuf::from).ok_or_else(missing)
 }
 
-/// True for namespaces that still have our TUN device.
+/// Returns whether the namespace still has pontoon's TUN device.
 pub fn has_tun(namespace: &Netns) -> bool {
     namespace.ip("link show pontoon0").is_ok()
 }

@@ -1,5 +1,5 @@
-//! A numbered datagram to the echo every so often, and when each came back: silence, losses and doubles as a client
-//! sees them, apart from the timers of TCP.
+//! Sends numbered datagrams to the echo service at a fixed rate and records the replies. This measures outages, loss
+//! and duplication as a client sees them, independently of TCP timers.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,15 +12,15 @@ use super::netns::Netns;
 use super::{SERVER, echo, eventually};
 use crate::ensure;
 use crate::support::outcome::{Context, Result};
-use crate::support::parallel::side_by_side;
+use crate::support::parallel::parallel_map;
 
-/// How long an answer may take before it counts as lost.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Time after which a reply counts as lost.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The datagrams of one client, until it is dropped.
+/// One client's stream of probe datagrams, which runs until dropped.
 #[derive(Debug)]
-pub struct Pulse {
-    answers: Arc<Mutex<Answers>>,
+pub struct EchoProbe {
+    replies: Arc<Mutex<Replies>>,
     sent: Arc<AtomicU64>,
     pausing: Arc<AtomicBool>,
     _sender: Loop,
@@ -28,97 +28,98 @@ pub struct Pulse {
 }
 
 #[derive(Debug, Default)]
-struct Answers {
+struct Replies {
     at: Vec<Instant>,
-    /// How often each number came.
+    /// The number of replies for each sequence number.
     times: HashMap<u64, u32>,
 }
 
-/// What a series came to.
+/// The totals of a probe stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counted {
+pub struct ProbeCounts {
     pub sent: u64,
     pub lost: u64,
-    /// Answers beyond the first of each.
-    pub doubled: u64,
+    /// Replies beyond the first for each datagram.
+    pub duplicated: u64,
 }
 
-impl Counted {
-    /// Of several series together.
-    pub fn all(pulses: &[Pulse]) -> Counted {
-        side_by_side(pulses.len(), pulses.iter(), Pulse::count).into_iter().fold(
-            Counted::default(),
-            |sum, one| Counted {
+impl ProbeCounts {
+    /// Returns the sum over several streams.
+    pub fn all(probes: &[EchoProbe]) -> ProbeCounts {
+        parallel_map(probes.len(), probes.iter(), EchoProbe::count).into_iter().fold(
+            ProbeCounts::default(),
+            |sum, one| ProbeCounts {
                 sent: sum.sent + one.sent,
                 lost: sum.lost + one.lost,
-                doubled: sum.doubled + one.doubled,
+                duplicated: sum.duplicated + one.duplicated,
             },
         )
     }
 }
 
-impl Pulse {
-    /// From the inner address `from` to the server, one `every` so often.
-    pub fn start(client: &Netns, from: IpAddr, every: Duration) -> Result<Pulse> {
+impl EchoProbe {
+    /// Starts sending from the inner address `from` to the server, one datagram per `interval`.
+    pub fn start(client: &Netns, from: IpAddr, interval: Duration) -> Result<EchoProbe> {
         let socket = Arc::new(bound(client, SocketAddr::new(from, 0))?);
-        let (answers, sent) = (Arc::new(Mutex::new(Answers::default())), Arc::new(AtomicU64::new(0)));
+        let (replies, sent) = (Arc::new(Mutex::new(Replies::default())), Arc::new(AtomicU64::new(0)));
         let pausing = Arc::new(AtomicBool::new(false));
         let (sending, number, paused) = (socket.clone(), sent.clone(), pausing.clone());
         let mut next = Instant::now();
         let _sender = Loop::start(client, move || {
             if !paused.load(Ordering::Relaxed) {
                 let number = number.fetch_add(1, Ordering::Relaxed);
-                // One that does not leave is one that is not answered.
+                // A failed send counts as a loss.
                 let _ = sending.send_to(&number.to_be_bytes(), (SERVER, echo::PORT));
             }
-            next = (next + every).max(Instant::now());
+            next = (next + interval).max(Instant::now());
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         })?;
-        let seen = answers.clone();
+        let seen = replies.clone();
         let mut buffer = [0; 8];
         let _receiver = Loop::start(client, move || {
             if socket.recv_from(&mut buffer).is_ok() {
-                let mut answers = seen.lock().unwrap_or_else(PoisonError::into_inner);
-                answers.at.push(Instant::now());
-                *answers.times.entry(u64::from_be_bytes(buffer)).or_default() += 1;
+                let mut replies = seen.lock().unwrap_or_else(PoisonError::into_inner);
+                replies.at.push(Instant::now());
+                *replies.times.entry(u64::from_be_bytes(buffer)).or_default() += 1;
             }
         })?;
-        Ok(Pulse { answers, sent, pausing, _sender, _receiver })
+        Ok(EchoProbe { replies, sent, pausing, _sender, _receiver })
     }
 
-    /// Returns when `count` answers have come after `since`.
-    pub fn wait_for(&self, since: Instant, count: usize, patience: Duration) -> Result {
-        eventually(patience, || {
-            let come = self.with(|answers| answers.at.len() - answers.at.partition_point(|&at| at < since));
-            ensure!(come >= count, "{come} answers within {} s", patience.as_secs());
+    /// Waits until `count` replies have arrived after `since`.
+    pub fn wait_for(&self, since: Instant, count: usize, timeout: Duration) -> Result {
+        eventually(timeout, || {
+            let received =
+                self.with(|replies| replies.at.len() - replies.at.partition_point(|&at| at < since));
+            ensure!(received >= count, "only {received} replies within {} s", timeout.as_secs());
             Ok(())
         })
     }
 
-    /// The longest time between two answers since then, the last one before included.
+    /// Returns the longest gap between replies after `since`, starting from the last reply before it.
     pub fn longest_silence(&self, since: Instant) -> Duration {
-        self.with(|answers| {
-            let first = answers.at.partition_point(|&at| at < since).saturating_sub(1);
-            answers.at[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        self.with(|replies| {
+            let first = replies.at.partition_point(|&at| at < since).saturating_sub(1);
+            replies.at[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
         })
     }
 
-    /// How long after that moment the next answer came.
-    pub fn next_answer(&self, after: Instant) -> Option<Duration> {
-        self.with(|answers| Some(*answers.at.get(answers.at.partition_point(|&at| at < after))? - after))
+    /// Returns the delay from `after` to the next reply.
+    pub fn next_reply(&self, after: Instant) -> Option<Duration> {
+        self.with(|replies| Some(*replies.at.get(replies.at.partition_point(|&at| at < after))? - after))
     }
 
-    /// All datagrams so far, once those on their way have had their time. Sending stops for as long.
-    pub fn count(&self) -> Counted {
+    /// Returns the totals so far. Pauses sending while it waits for replies in flight.
+    pub fn count(&self) -> ProbeCounts {
         self.pausing.store(true, Ordering::Relaxed);
-        let until = Instant::now() + ANSWER_WITHIN;
+        let until = Instant::now() + REPLY_TIMEOUT;
         let counted = loop {
             std::thread::sleep(Duration::from_millis(20));
             let sent = self.sent.load(Ordering::Relaxed);
-            let counted = self.with(|answers| Counted {
+            let counted = self.with(|replies| ProbeCounts {
                 sent,
-                lost: sent.saturating_sub(answers.times.len() as u64),
-                doubled: answers.times.values().map(|&times| u64::from(times) - 1).sum(),
+                lost: sent.saturating_sub(replies.times.len() as u64),
+                duplicated: replies.times.values().map(|&times| u64::from(times) - 1).sum(),
             });
             if counted.lost == 0 || Instant::now() >= until {
                 break counted;
@@ -128,12 +129,12 @@ impl Pulse {
         counted
     }
 
-    /// The numbers that did not come back, as ranges.
+    /// Returns the sequence numbers without a reply, as ranges.
     pub fn lost(&self) -> Vec<(u64, u64)> {
         let sent = self.sent.load(Ordering::Relaxed);
         let mut ranges: Vec<(u64, u64)> = Vec::new();
-        self.with(|answers| {
-            for number in (0..sent).filter(|number| !answers.times.contains_key(number)) {
+        self.with(|replies| {
+            for number in (0..sent).filter(|number| !replies.times.contains_key(number)) {
                 match ranges.last_mut() {
                     Some((_, last)) if *last + 1 == number => *last = number,
                     _ => ranges.push((number, number)),
@@ -143,12 +144,12 @@ impl Pulse {
         ranges
     }
 
-    fn with<T>(&self, look: impl FnOnce(&Answers) -> T) -> T {
-        look(&self.answers.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, read: impl FnOnce(&Replies) -> T) -> T {
+        read(&self.replies.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// A thread in a namespace, until it is dropped.
+/// A thread that loops in a namespace until dropped.
 #[derive(Debug)]
 struct Loop {
     ending: Arc<AtomicBool>,
@@ -177,7 +178,7 @@ impl Drop for Loop {
     }
 }
 
-/// A socket in the namespace; reading ends after a moment, so that a thread can see that it should end.
+/// Binds a socket in the namespace. Reads time out, so that a thread can notice a stop request.
 fn bound(namespace: &Netns, local: SocketAddr) -> Result<UdpSocket> {
     namespace.within(move || -> Result<UdpSocket> {
         let socket = UdpSocket::bind(local).context(local)?;

@@ -1,5 +1,5 @@
-//! The real FreeRADIUS on a machine of the world: one user with a password, whoever has a certificate, and a file with all that
-//! it is told of sessions.
+//! Runs the real FreeRADIUS in a test namespace. It accepts one password user and all certificate holders, and writes
+//! accounting records to a file.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,14 +10,14 @@ use super::eventually;
 use super::netns::Netns;
 use super::pontoon::PSK;
 use crate::ensure;
-use crate::support::ca::{Authority, Key};
+use crate::support::ca::{Ca, Key};
 use crate::support::exec;
 use crate::support::exec::Daemon;
 use crate::support::outcome::{Context, Result};
 
-/// The name in its certificate.
+/// The name in the server's certificate.
 pub const NAME: &str = "radius";
-const PATIENCE: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub struct FreeRadius {
@@ -25,26 +25,26 @@ pub struct FreeRadius {
     dir: PathBuf,
 }
 
-/// What it was told at one time: attributes and their values, as it writes them.
-pub type Told = BTreeMap<String, String>;
+/// One accounting record: attribute names and values as FreeRADIUS writes them.
+pub type AccountingRecord = BTreeMap<String, String>;
 
 impl FreeRadius {
-    /// Skips the test by name where it is not installed.
+    /// Skips the test if FreeRADIUS is not installed.
     pub fn require() -> Result {
         exec::require("freeradius")
     }
 
-    /// Starts one that knows `user` with this password, and everybody to whom `authority` has given a certificate. `grants`
-    /// are attributes for who comes in, in its own words.
+    /// Starts a server that accepts `user` with this password, and any certificate issued by `ca`. `grants` are the
+    /// Access-Accept attributes, in FreeRADIUS syntax.
     pub fn start(
         namespace: &Netns,
         dir: &Path,
-        authority: &Authority,
+        ca: &Ca,
         (user, password): (&str, &str),
         grants: &[&str],
     ) -> Result<FreeRadius> {
         std::fs::create_dir_all(dir).context(dir.display())?;
-        let own = authority.issue(NAME, &[NAME], Key::P256);
+        let own = ca.issue(NAME, &[NAME], Key::P256);
         let users = format!(
             "{user} Cleartext-Password := \"{password}\"\n    Fall-Through = yes\nDEFAULT\n    {}\n",
             grants.join(",\n    ")
@@ -55,7 +55,7 @@ impl FreeRadius {
             ("users", &users),
             ("own.pem", &own.certificate),
             ("own.key", &own.key),
-            ("authority.pem", &authority.certificate),
+            ("authority.pem", &ca.certificate),
         ] {
             std::fs::write(dir.join(name), text).context(name)?;
         }
@@ -64,7 +64,7 @@ impl FreeRadius {
         command.args(["-fxx", "-l", "stdout", "-d"]).arg(dir);
         let mut server =
             FreeRadius { daemon: Daemon::start(&mut command, &dir.join("output"))?, dir: dir.to_owned() };
-        eventually(PATIENCE, || {
+        eventually(START_TIMEOUT, || {
             server.daemon.still_running()?;
             ensure!(server.daemon.log().contains("Ready to process requests"), "FreeRADIUS is not ready");
             Ok(())
@@ -72,26 +72,34 @@ impl FreeRadius {
         Ok(server)
     }
 
-    /// Skips the test by name where the program is missing that stands for a server with a wish of its own.
-    pub fn require_demands() -> Result {
+    /// Skips the test if `radclient`, which sends Disconnect and CoA requests, is not installed.
+    pub fn require_radclient() -> Result {
         exec::require("radclient")
     }
 
-    /// Sends a request of a server's own (`disconnect` or `coa`) from `namespace`, and gives all that is said of the answer.
-    /// `attributes` as FreeRADIUS writes them.
-    pub fn demand(&self, namespace: &Netns, to: IpAddr, what: &str, attributes: &[String]) -> Result<String> {
+    /// Sends a `disconnect` or `coa` request from `namespace`, and returns the output of `radclient`. `attributes` are
+    /// in FreeRADIUS syntax.
+    pub fn send_request(
+        &self,
+        namespace: &Netns,
+        to: IpAddr,
+        what: &str,
+        attributes: &[String],
+    ) -> Result<String> {
         let request = self.dir.join("request");
         std::fs::write(&request, attributes.join("\n") + "\n").context("the request")?;
         let to = format!("{to}:3799");
         let mut command = namespace.command("radclient");
         command.args(["-x", "-r", "2", "-t", "5", "-d"]).arg(&self.dir).arg("-f").arg(&request);
-        // A refusal is an answer, too.
+        // Ignore the exit status: a NAK is also a result.
         let output = command.args([&to, what, PSK]).output().context("radclient")?;
-        Ok([output.stdout, output.stderr].map(|said| String::from_utf8_lossy(&said).into_owned()).concat())
+        Ok([output.stdout, output.stderr]
+            .map(|stream| String::from_utf8_lossy(&stream).into_owned())
+            .concat())
     }
 
-    /// All that it was told of sessions so far.
-    pub fn told(&self) -> Vec<Told> {
+    /// Returns all accounting records so far.
+    pub fn accounting_records(&self) -> Vec<AccountingRecord> {
         let text = std::fs::read_to_string(self.dir.join("detail")).unwrap_or_default();
         let attribute = |line: &str| {
             let (name, value) = line.strip_prefix('\t')?.split_once(" = ")?;
@@ -99,12 +107,12 @@ impl FreeRadius {
         };
         text.split("\n\n")
             .map(|record| record.lines().filter_map(attribute).collect())
-            .filter(|told: &Told| !told.is_empty())
+            .filter(|entry: &AccountingRecord| !entry.is_empty())
             .collect()
     }
 }
 
-/// Who is in the protected network may ask.
+/// Returns a configuration that accepts requests from the protected network.
 fn configuration(dir: &Path) -> String {
     let dir = dir.display();
     format!(

@@ -1,8 +1,8 @@
-//! The testbed runs itself again inside private namespaces, so that it cannot leave anything behind.
+//! Re-executes the testbed in private namespaces, so that it leaves nothing behind.
 //!
-//! A private mount namespace with an empty `/run` holds the names of the network namespaces; a private process
-//! namespace ends every child with us, even when we are killed; a private network namespace keeps mistakes away from
-//! the machine's own devices. Without root the same is tried in a user namespace.
+//! A mount namespace with an empty `/run` holds the names of the network namespaces. A PID namespace ends all children
+//! with the testbed, even if it is killed. A network namespace protects the host's own devices from mistakes. Without
+//! root, the same is attempted in a user namespace.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -10,18 +10,18 @@ use std::process::Command;
 use crate::support::exec;
 use crate::support::outcome::{Context, Result, Stop};
 
-/// What makes the sandbox.
+/// The `unshare` arguments that create the sandbox.
 const UNSHARE: [&str; 8] =
     ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation", "private"];
 
 const INSIDE: &str = "PONTOON_TESTBED_SANDBOX";
 
-/// True in the process that runs inside the sandbox.
+/// Returns whether this process runs in the sandbox.
 pub fn inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Replaces this process by itself inside the sandbox; returns at once when it is there already.
+/// Re-executes this process in the sandbox. If it is already inside, prepares the sandbox and returns.
 pub fn enter() -> Result {
     if inside() {
         return prepare();
@@ -32,7 +32,7 @@ pub fn enter() -> Result {
     Err(Stop::Failed(format!("unshare: {}", command.exec())))
 }
 
-/// Skips with the reason where the machine allows no such namespaces.
+/// Skips the test if the host does not allow these namespaces.
 pub fn require() -> Result {
     if inside() {
         return Ok(());
@@ -41,7 +41,7 @@ pub fn require() -> Result {
     match output.status.success() {
         true => Ok(()),
         false => Err(Stop::Skipped(format!(
-            "this machine allows no namespaces: {}",
+            "this host does not allow namespaces: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         ))),
     }
@@ -61,11 +61,11 @@ fn prepare() -> Result {
     exec::run(Command::new("mount").args(["-t", "tmpfs", "none", "/run"]))?;
     exec::run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
     std::fs::create_dir_all("/run/netns").context("/run/netns")?;
-    end_on_interrupt()
+    exit_on_signal()
 }
 
-/// Being the first process of its namespace, we would ignore these signals.
-fn end_on_interrupt() -> Result {
+/// Exits on SIGINT and SIGTERM, which PID 1 of a namespace would otherwise ignore.
+fn exit_on_signal() -> Result {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("runtime")?;
     std::thread::spawn(move || {
         runtime.block_on(async {
@@ -81,7 +81,7 @@ fn end_on_interrupt() -> Result {
     Ok(())
 }
 
-/// Namespaces need root, be it only inside a user namespace.
+/// Skips the test unless it runs as root, at least within a user namespace.
 pub fn require_root() -> Result {
     if !rustix::process::geteuid().is_root() {
         return Err(Stop::Skipped("network namespaces need root".into()));

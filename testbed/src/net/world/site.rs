@@ -1,4 +1,4 @@
-//! Where a cluster is. Two that can reach each other have addresses of their own; everything else is alike.
+//! The address plans of two sites. Clusters that can reach each other differ only in their addresses.
 //!
 //! ```text
 //!   first    198.51.100.1    nodes .11 ..     10.10.0.0/24    fd00:10::/64
@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Site {
-    /// Where the constants of `world` are right.
+    /// The site that the constants of `world` describe.
     #[default]
     First,
     Second,
@@ -23,7 +23,7 @@ impl Site {
         }
     }
 
-    /// What has this address at the first site has that one here.
+    /// Translates an address of the first site to this site.
     pub fn at(self, first: Ipv4Addr) -> Ipv4Addr {
         let [a, b, c, d] = first.octets();
         match self {
@@ -39,7 +39,7 @@ impl Site {
         parts.into()
     }
 
-    /// The protected network.
+    /// Returns the protected network.
     pub fn net(self) -> &'static str {
         match self {
             Site::First => super::NET,
@@ -54,7 +54,7 @@ mod tests {
     use crate::net::world::{CLIENT, INSIDE6, SERVER, SERVICE};
 
     #[test]
-    fn no_address_is_at_both_sites() {
+    fn sites_have_distinct_addresses() {
         assert_eq!([SERVICE, CLIENT].map(|ip| Site::Second.at(ip).octets()[3]), [101, 110]);
         assert_eq!(Site::Second.at(SERVER).to_string(), "10.20.0.9");
         assert_eq!(Site::Second.at6(INSIDE6).to_string(), "fd00:20::1");

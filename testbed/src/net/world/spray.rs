@@ -1,6 +1,6 @@
-//! A router that gives every single packet to a random next hop: harsher than any real one, which keeps flows together.
+//! Routes each packet to a random next hop. This is harsher than real routers, which keep flows together.
 //!
-//! It is the kernel of the machine whose packets are spread: a client's stands for the network in front of it.
+//! The sending machine's kernel does the routing; a client's kernel stands in for the network in front of it.
 //!
 //! ```text
 //!   packet for the service ── random mark 1..=n ── rule: mark i ─> table i ── via the own address of node i
@@ -11,15 +11,14 @@ use std::net::Ipv4Addr;
 use super::netns::Netns;
 use crate::support::outcome::Result;
 
-/// Of the rules; lower than that of the main table, so that they are asked first.
+/// The preference of the routing rules: lower than the main table's, so that they match first.
 const PREFERENCE: u32 = 100;
 
-/// From the next packet on what `machine` sends to `destination` (a prefix) goes to these next hops, in place of those
-/// of the last call.
+/// Spreads the packets that `machine` sends to the prefix `destination` over `hops`, replacing the previous set.
 pub fn over(machine: &Netns, destination: &str, hops: &[Ipv4Addr]) -> Result {
     for (mark, hop) in (1..).zip(hops) {
         machine.ip(&format!("route replace {destination} via {hop} table {mark}"))?;
-        // Added twice it would be there twice, which changes nothing but what a person reads.
+        // Duplicate rules are harmless, but clutter the rule list.
         while machine.ip(&format!("rule del pref {PREFERENCE} fwmark {mark} table {mark}")).is_ok() {}
         machine.ip(&format!("rule add pref {PREFERENCE} fwmark {mark} table {mark}"))?;
     }

@@ -1,7 +1,7 @@
-//! systemd itself, as the first process of a small machine: it reads the unit file that we ship, and nothing else.
+//! Runs the real systemd as PID 1 of a small container that has only the shipped unit file.
 //!
-//! It has namespaces of its own for all but the network, which is the testbed's. What it and the daemon write to the file
-//! system lands in memory.
+//! The container has its own namespaces, except for the network, which is the testbed's. All file system writes go to
+//! memory.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,10 +15,11 @@ use crate::support::exec::Daemon;
 use crate::support::outcome::{Context, Result, Stop};
 
 const PROGRAM: &str = "/lib/systemd/systemd";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Run with the folder of files, the program and the unit file. Hides every unit of the host: booting would start them, and
-/// clean up `/tmp`. The folders of both versions of cgroups are the machine's own, by a cgroup namespace.
+/// The boot script. Its arguments are the configuration directory, the program and the unit file. It hides all host
+/// units, since booting would start them and clean `/tmp`. A cgroup namespace isolates the hierarchies of both cgroup
+/// versions.
 const BOOT: &str = r#"
 set -eu
 files=$1 program=$2 unit=$3
@@ -53,14 +54,14 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin container=testbed \
 
 #[derive(Debug)]
 pub struct Systemd {
-    /// Dies with its namespace.
+    /// Killed with its namespace.
     daemon: Daemon,
-    /// The first process of the machine, as we see it.
-    first: u32,
+    /// The container's PID 1, as numbered in the testbed's namespace.
+    init_pid: u32,
 }
 
 impl Systemd {
-    /// Boots it. `files` will lie in `/etc/pontoon`.
+    /// Boots the container, with the contents of `files` in `/etc/pontoon`.
     pub fn boot(network: &Netns, files: &Path, log: &Path) -> Result<Systemd> {
         if !Path::new(PROGRAM).is_file() {
             return Err(Stop::Skipped("systemd is not installed".into()));
@@ -80,28 +81,28 @@ impl Systemd {
         command.args(["sh", "-c", &BOOT.replace("systemd_program", PROGRAM), "boot"]);
         command.arg(files).arg(pontoon::program()?).arg(unit);
         let mut daemon = Daemon::start(&mut command, log)?;
-        let first = eventually(PATIENCE, || {
+        let init_pid = eventually(TIMEOUT, || {
             daemon.still_running()?;
             let own = daemon.pid();
             let path = format!("/proc/{own}/task/{own}/children");
             let children = std::fs::read_to_string(&path).context(path)?;
-            let first = children.split_whitespace().next().context("it has not forked yet")?;
-            first.parse::<u32>().context("a process id")
+            let init_pid = children.split_whitespace().next().context("unshare has not forked yet")?;
+            init_pid.parse::<u32>().context("a process id")
         })?;
-        let systemd = Systemd { daemon, first };
-        eventually(PATIENCE, || systemd.run(&["systemctl", "is-active", "bed.target"]))?;
+        let systemd = Systemd { daemon, init_pid };
+        eventually(TIMEOUT, || systemd.run(&["systemctl", "is-active", "bed.target"]))?;
         Ok(systemd)
     }
 
-    /// Runs a program on that machine to its successful end and gives what it printed.
+    /// Runs a program in the container and returns its output. Fails if the program does.
     pub fn run(&self, words: &[&str]) -> Result<String> {
         let mut command = Command::new("nsenter");
-        command.arg("--target").arg(self.first.to_string());
+        command.arg("--target").arg(self.init_pid.to_string());
         command.args(["--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--"]).args(words);
         exec::run(&mut command)
     }
 
-    /// A property of the gateway's unit.
+    /// Returns a property of the gateway's unit.
     pub fn property(&self, name: &str) -> Result<String> {
         let text = self.run(&["systemctl", "show", "--value", "--property", name, "pontoon"])?;
         Ok(text.trim().to_owned())
@@ -109,11 +110,11 @@ impl Systemd {
 
     /// Waits until a property has a value.
     pub fn wait_for(&self, name: &str, wanted: &str) -> Result {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let value = self.property(name)?;
             ensure!(
                 value == wanted,
-                "{name} is {value}, not {wanted}; the log ends:\n{}",
+                "{name} is {value}, not {wanted}; end of the log:\n{}",
                 exec::tail(&self.daemon.log(), 15)
             );
             Ok(())

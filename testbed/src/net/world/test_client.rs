@@ -1,19 +1,19 @@
-//! A client of ours without a device (`ipsec::client`), for what strongSwan cannot be told to do: it holds messages back until
-//! it is told to go on, loses some and sends others twice, or does not know the secret.
+//! An IKE test client without a TUN device (`ipsec::client`), for behaviour that strongSwan does not offer: holding
+//! messages back, dropping or duplicating them, and using a wrong secret.
 //!
 //! ```text
-//!   ipsec::client ─┬─ after `hold` ─> kept until `release`
-//!                  └─ else ─> lost, once or twice, by its manners ─> UDP, to port 4500
+//!   ipsec::client ─┬─ after `hold` ─> queued until `release`
+//!                  └─ else ─> dropped, sent or duplicated, per `SendFaults` ─> UDP, to port 4500
 //! ```
 //!
-//! It lives in the thread that made it, which must be in the client's namespace.
+//! It runs on the thread that created it, which must be in the client's namespace.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crypto::Secret;
 use crypto::rng::{OsRng, Rng as _, SeededRng};
-use ipsec::client::{Client, Config, Order, Output, Retransmit};
+use ipsec::client::{Client, ClientCommand, Config, Output, Retransmit};
 use ipsec::datagram::Datagram;
 use ipsec::spec::{NON_ESP_MARKER, PORT_NAT_T};
 use ipsec::types::{Segment, Spi};
@@ -24,47 +24,47 @@ use super::{CLIENT, SERVICE};
 use crate::net::client::config;
 use crate::support::outcome::{Context, Result};
 
-/// A guest asks again soon, and for long: it is the gateway that is judged, not the guest's patience.
+/// Retransmit quickly and for a long time, so that a client timeout does not decide a test of the gateway.
 const RETRANSMIT: Retransmit = Retransmit { first_ms: 150, percent: 100, tries: 400 };
 
-/// How often it looks whether it has what it waits for.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// Interval for rechecking an awaited condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What becomes of its messages, in percent.
+/// The percentages of outgoing messages to drop and to duplicate.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Manners {
+pub struct SendFaults {
     pub lost: u32,
-    pub doubled: u32,
+    pub duplicated: u32,
 }
 
-/// Messages of a guest by what became of them.
+/// Counters of a test client's outgoing messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct SendCounters {
     pub sent: u64,
     pub lost: u64,
-    pub doubled: u64,
-    /// Requests that were sent again for want of an answer.
-    pub repeated: u64,
+    pub duplicated: u64,
+    /// Requests retransmitted for lack of a response.
+    pub retransmitted: u64,
 }
 
 #[derive(Debug)]
-pub struct Guest {
+pub struct TestClient {
     client: Client,
     socket: UdpSocket,
     local: SocketAddr,
-    /// The SPI by which the gateway knows the first IKE SA, once it has told.
+    /// The responder SPI of the first IKE SA, once known.
     gateway: Option<Spi>,
     held: Option<Vec<Vec<u8>>>,
-    manners: Manners,
-    dice: SeededRng,
-    tally: Tally,
+    faults: SendFaults,
+    rng: SeededRng,
+    counters: SendCounters,
 }
 
-impl Guest {
-    /// Begins to connect.
-    pub fn begin(name: &str, secret: &str, manners: Manners, dice: SeededRng) -> Result<Guest> {
-        let socket = UdpSocket::bind((CLIENT, 0)).context("a guest's socket")?;
-        let local = socket.local_addr().context("a guest's address")?;
+impl TestClient {
+    /// Starts connecting.
+    pub fn connect(name: &str, secret: &str, faults: SendFaults, rng: SeededRng) -> Result<TestClient> {
+        let socket = UdpSocket::bind((CLIENT, 0)).context("bind the test client's socket")?;
+        let local = socket.local_addr().context("read the test client's address")?;
         let wanted = Config {
             local,
             local_nat_t: local,
@@ -73,85 +73,86 @@ impl Guest {
             ..config(name)?
         };
         let (client, output) = Client::new(wanted, SystemClock.now(), &mut OsRng);
-        let (gateway, held, tally) = (None, None, Tally::default());
-        let mut guest = Guest { client, socket, local, gateway, held, manners, dice, tally };
-        guest.absorb(output);
-        Ok(guest)
+        let (gateway, held, counters) = (None, None, SendCounters::default());
+        let mut test_client = TestClient { client, socket, local, gateway, held, faults, rng, counters };
+        test_client.process_output(output);
+        Ok(test_client)
     }
 
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    pub fn tally(&self) -> Tally {
-        self.tally
+    pub fn counters(&self) -> SendCounters {
+        self.counters
     }
 
-    /// Where the gateway has put it, once it has told.
+    /// Returns the segment of the first IKE SA, once known.
     pub fn segment(&self) -> Option<Segment> {
         self.gateway.map(Spi::segment)
     }
 
-    /// From now on messages wait, those of IKE_SA_INIT excepted.
+    /// Queues all further messages except IKE_SA_INIT.
     pub fn hold(&mut self) {
         self.held.get_or_insert_default();
     }
 
-    pub fn holds_one(&self) -> bool {
+    pub fn has_held_message(&self) -> bool {
         self.held.as_ref().is_some_and(|held| !held.is_empty())
     }
 
-    /// Sends what waits, in its order, and all that follows.
+    /// Sends the queued messages in order and stops queueing.
     pub fn release(&mut self) {
         for octets in self.held.take().unwrap_or_default() {
             self.send(&octets);
         }
     }
 
-    /// False: there is nothing to do it with.
-    pub fn order(&mut self, order: Order) -> bool {
-        let (taken, output) = self.client.order(order, SystemClock.now(), &mut OsRng);
-        self.absorb(output);
-        taken
+    /// Passes a command to the client. Returns `false` if the client has no SA for it.
+    pub fn command(&mut self, command: ClientCommand) -> bool {
+        let (accepted, output) = self.client.command(command, SystemClock.now(), &mut OsRng);
+        self.process_output(output);
+        accepted
     }
 
-    /// Goes on until it is so. False when it was not within `limit`, or cannot be any more since the client has ended.
-    pub fn until(&mut self, limit: Duration, so: impl Fn(&Guest) -> bool) -> Result<bool> {
-        let begun = Instant::now();
-        while !so(self) {
-            if begun.elapsed() >= limit || self.client.ended().is_some() {
+    /// Runs the client until `condition` holds. Returns `false` if `limit` elapses or the client ends first.
+    pub fn run_until(&mut self, limit: Duration, condition: impl Fn(&TestClient) -> bool) -> Result<bool> {
+        let start = Instant::now();
+        while !condition(self) {
+            if start.elapsed() >= limit || self.client.ended().is_some() {
                 return Ok(false);
             }
-            self.turn()?;
+            self.poll()?;
         }
         Ok(true)
     }
 
-    /// Waits for a message or a timer, but not long, and does what there is to do.
-    fn turn(&mut self) -> Result {
+    /// Waits briefly for a message or a timer, and processes it.
+    fn poll(&mut self) -> Result {
         let now = SystemClock.now();
-        let due = self.client.next_timeout().map_or(LOOK_AGAIN, |due| Duration::from_millis(due.since(now)));
-        self.socket.set_read_timeout(Some(due.clamp(Duration::from_millis(1), LOOK_AGAIN)))?;
+        let due =
+            self.client.next_timeout().map_or(POLL_INTERVAL, |due| Duration::from_millis(due.since(now)));
+        self.socket.set_read_timeout(Some(due.clamp(Duration::from_millis(1), POLL_INTERVAL)))?;
         let mut buffer = [0; 4_096];
         if let Ok((len, from)) = self.socket.recv_from(&mut buffer)
             && let Some(octets) = buffer[..len].strip_prefix(&NON_ESP_MARKER)
         {
             let message = Datagram::new(self.local, from, octets.to_vec());
-            // What the client does not take changes nothing.
+            // A message that the client rejects has no effect.
             if let Ok(output) = self.client.handle(&message, SystemClock.now(), &mut OsRng) {
-                self.absorb(output);
+                self.process_output(output);
             }
         }
         let now = SystemClock.now();
         if self.client.next_timeout().is_some_and(|due| due <= now) {
             let output = self.client.timeout(now, &mut OsRng);
-            self.tally.repeated += output.datagrams.len() as u64;
-            self.absorb(output);
+            self.counters.retransmitted += output.datagrams.len() as u64;
+            self.process_output(output);
         }
         Ok(())
     }
 
-    fn absorb(&mut self, output: Output) {
+    fn process_output(&mut self, output: Output) {
         for Datagram { octets, .. } in output.datagrams {
             let Some(header) = Header::peek(&octets) else { continue };
             if !header.spi_r.is_zero() {
@@ -159,7 +160,7 @@ impl Guest {
             }
             let may_wait = header.exchange != ExchangeType::IKE_SA_INIT;
             if let Some(held) = self.held.as_mut().filter(|_| may_wait) {
-                // A timer repeats what waits.
+                // Do not queue retransmissions of a held message.
                 if !held.contains(&octets) {
                     held.push(octets);
                 }
@@ -170,19 +171,19 @@ impl Guest {
     }
 
     fn send(&mut self, octets: &[u8]) {
-        let Manners { lost, doubled } = self.manners;
-        let drawn = self.dice.u32() % 100;
+        let SendFaults { lost, duplicated } = self.faults;
+        let drawn = self.rng.u32() % 100;
         let times = match drawn {
             _ if drawn < lost => 0,
-            _ if drawn < lost + doubled => 2,
+            _ if drawn < lost + duplicated => 2,
             _ => 1,
         };
-        self.tally.sent += times;
-        self.tally.lost += u64::from(times == 0);
-        self.tally.doubled += u64::from(times == 2);
+        self.counters.sent += times;
+        self.counters.lost += u64::from(times == 0);
+        self.counters.duplicated += u64::from(times == 2);
         let datagram = [&NON_ESP_MARKER[..], octets].concat();
         for _ in 0..times {
-            // What the kernel does not take, the client's timer sends again.
+            // If the send fails, the client's timer retransmits.
             let _ = self.socket.send_to(&datagram, (SERVICE, PORT_NAT_T));
         }
     }

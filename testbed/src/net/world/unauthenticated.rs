@@ -1,10 +1,10 @@
-//! Who knows no secret and tries all the same, for I11.
+//! Sends unauthenticated traffic to a test cluster, for I11.
 //!
-//! | what strangers send | why it might be written down |
+//! | traffic | why the gateway might write to the log |
 //! |---|---|
-//! | IKE_SA_INIT, from anywhere | an IKE SA begins |
-//! | IKE_AUTH with a wrong secret | a known client comes back |
-//! | requests on IKE SAs that are there, and ESP on their children, from another port | a peer has moved |
+//! | IKE_SA_INIT, from any address | a new IKE SA |
+//! | IKE_AUTH with a wrong secret | a known client reconnects |
+//! | requests on existing IKE SAs, and ESP on their Child SAs, from another port | a peer has moved |
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -15,65 +15,67 @@ use serde_json::Value;
 
 use super::cluster::Cluster;
 use super::flood::Flood;
-use super::test_client::{Guest, Manners};
+use super::test_client::{SendFaults, TestClient};
 use super::{CLIENT, SERVICE};
-use crate::checkers::i11_unauthenticated::Visit;
+use crate::checkers::i11_unauthenticated::Burst;
 use crate::ensure;
 use crate::support::outcome::{Context, Result};
 
 const FLOOD: Flood =
-    Flood { to: SERVICE, from: [203, 0], per_second: 2_000, lasting: Duration::from_millis(300) };
+    Flood { to: SERVICE, from: [203, 0], per_second: 2_000, duration: Duration::from_millis(300) };
 const GUESSES: u32 = 4;
-/// Of each kind, on each SA.
+/// Forged packets of each kind, per SA.
 const FORGED: u32 = 20;
-/// What they have brought about is in the log by then.
-const AFTERWARDS: Duration = Duration::from_millis(300);
+/// Time after which any resulting entries are in the log.
+const SETTLE_DELAY: Duration = Duration::from_millis(300);
 
-/// What somebody who listens knows of an IKE SA.
-struct Known {
+/// The fields of an IKE SA that a passive observer can see.
+struct ObservedSa {
     ike: (u64, u64),
     message_id: u32,
     children: Vec<u32>,
 }
 
-/// Strangers come to a cluster when it is at rest, and go. Nobody else may want anything of it meanwhile.
-pub fn visit(cluster: &Cluster) -> Result<Visit> {
+/// Waits for an idle cluster, then sends unauthenticated traffic. Nothing else may use the cluster meanwhile.
+pub fn send_burst(cluster: &Cluster) -> Result<Burst> {
     cluster.wait_balanced()?;
-    cluster.wait_still()?;
-    let known: Vec<Known> = cluster.any()?.sas()?.iter().map(known).collect::<Result<_>>()?;
+    cluster.wait_no_moves()?;
+    let observed: Vec<ObservedSa> = cluster.any()?.sas()?.iter().map(observed_sa).collect::<Result<_>>()?;
     let before = applied(cluster)?;
-    let packets =
-        cluster.client.within(move || -> Result<u64> { Ok(FLOOD.run()? + guess()? + forge(&known)?) })??;
-    std::thread::sleep(AFTERWARDS);
-    Ok(Visit { packets, before, after: applied(cluster)? })
+    let packets = cluster
+        .client
+        .within(move || -> Result<u64> { Ok(FLOOD.run()? + try_wrong_secrets()? + forge(&observed)?) })??;
+    std::thread::sleep(SETTLE_DELAY);
+    Ok(Burst { packets, before, after: applied(cluster)? })
 }
 
 fn applied(cluster: &Cluster) -> Result<u64> {
     Ok(cluster.digests()?.first().context("no node is left")?.1)
 }
 
-/// A client that is known, with another secret.
-fn guess() -> Result<u64> {
+/// Authenticates with a known identity and wrong secrets. Returns the number of packets sent.
+fn try_wrong_secrets() -> Result<u64> {
     let mut packets = 0;
     for number in 0..GUESSES {
-        let dice = SeededRng::new(number.into());
-        let mut guest = Guest::begin("client0", &format!("secret {number}"), Manners::default(), dice)?;
-        guest.until(Duration::from_secs(2), |guest| guest.client().ended().is_some())?;
-        ensure!(!guest.client().is_up(), "a stranger is let in");
-        packets += guest.tally().sent;
+        let rng = SeededRng::new(number.into());
+        let mut client =
+            TestClient::connect("client0", &format!("secret {number}"), SendFaults::default(), rng)?;
+        client.run_until(Duration::from_secs(2), |client| client.client().ended().is_some())?;
+        ensure!(!client.client().is_up(), "a client with a wrong secret was admitted");
+        packets += client.counters().sent;
     }
     Ok(packets)
 }
 
-fn forge(known: &[Known]) -> Result<u64> {
-    let socket = UdpSocket::bind((CLIENT, 0)).context("a stranger's socket")?;
+fn forge(observed: &[ObservedSa]) -> Result<u64> {
+    let socket = UdpSocket::bind((CLIENT, 0)).context("bind the socket for forged packets")?;
     let (mut random, mut packets) = (SeededRng::new(11), 0);
-    for Known { ike, message_id, children } in known {
+    for ObservedSa { ike, message_id, children } in observed {
         for number in 0..FORGED {
             let request = [&NON_ESP_MARKER[..], &request(*ike, *message_id, &mut random)].concat();
             let esp = children.iter().map(|spi| esp(*spi, number, &mut random));
             for datagram in esp.chain([request]).collect::<Vec<_>>() {
-                socket.send_to(&datagram, (SERVICE, PORT_NAT_T)).context("a stranger's packet")?;
+                socket.send_to(&datagram, (SERVICE, PORT_NAT_T)).context("send a forged packet")?;
                 packets += 1;
             }
         }
@@ -81,7 +83,7 @@ fn forge(known: &[Known]) -> Result<u64> {
     Ok(packets)
 }
 
-/// An INFORMATIONAL request (RFC 7296, 3.1 and 3.14). All but the header is a guess.
+/// Builds an INFORMATIONAL request (RFC 7296, 3.1 and 3.14) with a valid header and a random body.
 fn request((spi_i, spi_r): (u64, u64), message_id: u32, random: &mut SeededRng) -> Vec<u8> {
     const INSIDE: usize = 60;
     let mut message = [spi_i.to_be_bytes(), spi_r.to_be_bytes()].concat();
@@ -94,20 +96,21 @@ fn request((spi_i, spi_r): (u64, u64), message_id: u32, random: &mut SeededRng) 
     message
 }
 
-/// A packet far ahead of the client's own: accepted unseen, it would move the window.
+/// Builds an ESP packet far ahead of the client's sequence numbers. If accepted unverified, it would move the replay
+/// window.
 fn esp(spi: u32, number: u32, random: &mut SeededRng) -> Vec<u8> {
     let mut packet = [spi.to_be_bytes(), (1 << 31 | number).to_be_bytes()].concat();
     packet.extend(random.vec(64));
     packet
 }
 
-fn known(sa: &Value) -> Result<Known> {
+fn observed_sa(sa: &Value) -> Result<ObservedSa> {
     let hex = |value: &Value| {
         let text = value.as_str().unwrap_or_default();
         u64::from_str_radix(text, 16).context(format!("SPI {value}"))
     };
     let children = sa["children"].as_array().context("children")?;
-    Ok(Known {
+    Ok(ObservedSa {
         ike: (hex(&sa["spi_i"])?, hex(&sa["spi_r"])?),
         message_id: sa["message_ids"]["theirs"].as_u64().context("message IDs")? as u32,
         children: children.iter().map(|child| Ok(hex(&child["spi_in"])? as u32)).collect::<Result<_>>()?,

@@ -1,4 +1,4 @@
-//! ESP packets to clients: numbers, IVs, blocks, epochs, and silence after a delete.
+//! Checks ESP packets to clients: sequence numbers, IVs, blocks, epochs, and that nothing is sent after a delete.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,23 +8,23 @@ use ipsec::types::{Epoch, Segment};
 use raft::state::{Cause, NodeId, Outcome, State, Touched};
 
 use super::history::Position;
-use super::{Invariant, Judge, name_of};
-use crate::client::place_of;
+use super::{Checker, Invariant, fingerprint};
+use crate::client::client_index;
 use crate::profile::steps;
 
-/// How long after the apply of a delete its owner may need to tell the worker: actors run within two steps.
-const TOLD_WITHIN_MS: u64 = 20;
+/// Time allowed from applying a delete until the owner has updated its worker. Actors run within two steps.
+const WORKER_UPDATE_MS: u64 = 20;
 
-/// A child as clients see it: the SPI that they chose, and who they are.
+/// A Child SA as clients see it: the SPI that the client chose, and the client's index.
 type Key = (u32, Option<u8>);
 
 #[derive(Default)]
-pub struct Book {
+pub struct EspState {
     children: HashMap<Key, Child>,
-    /// The content of each number and of each IV.
+    /// The packet hash for each sequence number and each IV.
     numbers: HashMap<(Key, u32), u64>,
     ivs: HashMap<(Key, u64), u64>,
-    /// How far each node had applied the log, and since when.
+    /// The log positions that each node has applied, with the time of each.
     applied: HashMap<NodeId, Vec<(Position, u64)>>,
     last: Option<(Key, Vec<u8>)>,
 }
@@ -32,15 +32,15 @@ pub struct Book {
 struct Child {
     segment: Segment,
     blocks: Vec<Block>,
-    /// Where it was deleted.
+    /// The position at which it was deleted.
     ended: Option<Position>,
     /// The branch whose discontinuity made it stale. No block that is granted from there on may be used.
     retired: Option<Position>,
 }
 
-impl Judge {
-    /// Takes in the blocks of an entry, and which children it has ended.
-    pub(super) fn blocks(&mut self, before: &State, outcome: &Outcome) {
+impl Checker {
+    /// Records the blocks that an entry grants and the Child SAs that it deletes.
+    pub(super) fn track_blocks(&mut self, before: &State, outcome: &Outcome) {
         let state = self.current.state.clone();
         let mut changed: Vec<_> = Vec::new();
         for touched in &outcome.touched {
@@ -52,7 +52,7 @@ impl Judge {
                         matches!(new.cause, Cause::NodeSilent | Cause::Restarted | Cause::ActorFailed);
                     if old.epoch < new.epoch && by_failure {
                         self.takeovers += 1;
-                        self.inner.taken_over(self.now, self.whole_at);
+                        self.inner.record_takeover(self.now, self.healthy_at);
                     }
                 }
                 Touched::Ike(spi) => {
@@ -75,12 +75,12 @@ impl Judge {
         }
         for record in changed {
             for child in &record.children {
-                self.block(key(&record, child), child);
+                self.track_block(key(&record, child), child);
             }
         }
     }
 
-    fn block(&mut self, key: Key, child: &ChildRecord) {
+    fn track_block(&mut self, key: Key, child: &ChildRecord) {
         let fresh =
             || Child { segment: child.spi_in.segment(), blocks: Vec::new(), ended: None, retired: None };
         let known = self.esp.children.entry(key).or_insert_with(fresh);
@@ -90,11 +90,14 @@ impl Judge {
             && block.first <= block.last
             && !grant(&mut known.blocks, block)
         {
-            self.object(Invariant::I2, format!("child {:08x}: {block:?} was granted before in part", key.0));
+            self.report(
+                Invariant::I2,
+                format!("Child SA {:08x}: {block:?} overlaps an earlier grant", key.0),
+            );
         }
     }
 
-    /// The current branch begins: all children so far are stale in it.
+    /// Marks all existing Child SAs as stale from the start of the current branch.
     pub(super) fn retire_children(&mut self) {
         let here = self.history.current(0);
         for child in self.esp.children.values_mut() {
@@ -102,8 +105,8 @@ impl Judge {
         }
     }
 
-    /// `node` has applied the log up to `state`.
-    pub fn has_applied(&mut self, node: NodeId, state: &State) {
+    /// Records that `node` has applied the log up to `state`.
+    pub fn record_applied(&mut self, node: NodeId, state: &State) {
         let position = self.history.position(state);
         let known = self.esp.applied.entry(node).or_default();
         if known.last().is_none_or(|(last, _)| *last != position) {
@@ -119,43 +122,43 @@ impl Judge {
             .map_or_else(Position::default, |last| last.0)
     }
 
-    /// An ESP packet leaves for a client.
-    pub(super) fn esp(&mut self, node: NodeId, to: IpAddr, packet: &[u8]) {
+    /// Checks an ESP packet sent to a client.
+    pub(super) fn check_esp(&mut self, node: NodeId, to: IpAddr, packet: &[u8]) {
         let word =
             |at: usize| packet[at..at + 4].iter().fold(0, |word: u32, octet| word << 8 | u32::from(*octet));
         let (mut spi, mut number) = (word(0), word(4));
         let iv = u64::from(word(8)) << 32 | u64::from(word(12));
         let epoch = Epoch((iv >> 40) as u32);
-        let content = name_of(packet);
-        if self.is_planted(Invariant::I1)
+        let content = fingerprint(packet);
+        if self.is_injected(Invariant::I1)
             && let Some(((last, there), octets)) = &self.esp.last
-            && *there == place_of(to)
+            && *there == client_index(to)
         {
-            // The number of the packet before, with the content of this one.
+            // Reuse the previous packet's sequence number with this packet's content.
             spi = *last;
             number = octets[4..8].iter().fold(0, |word, octet| word << 8 | u32::from(*octet));
         }
-        if self.is_planted(Invariant::I2) {
+        if self.is_injected(Invariant::I2) {
             number += 1 << 30;
         }
-        let key = (spi, place_of(to));
+        let key = (spi, client_index(to));
         if self.esp.numbers.insert((key, number), content).is_some_and(|before| before != content) {
-            self.object(
+            self.report(
                 Invariant::I1,
-                format!("node {node}, child {spi:08x}: number {number} with another content"),
+                format!("node {node}, Child SA {spi:08x}: number {number} reused with different content"),
             );
         }
         if self.esp.ivs.insert((key, iv), content).is_some_and(|before| before != content) {
-            self.object(
+            self.report(
                 Invariant::I1,
-                format!("node {node}, child {spi:08x}: IV {iv:016x} with another content"),
+                format!("node {node}, Child SA {spi:08x}: IV {iv:016x} reused with different content"),
             );
         }
         self.esp.last = Some((key, packet.to_vec()));
         let Some(child) = self.esp.children.get(&key) else {
-            return self.object(
+            return self.report(
                 Invariant::I2,
-                format!("node {node}: a packet for child {spi:08x}, which was never committed"),
+                format!("node {node}: a packet for Child SA {spi:08x}, which was never committed"),
             );
         };
         let number = u64::from(number);
@@ -163,56 +166,56 @@ impl Judge {
             |block: &Block| block.epoch == epoch && (block.first.0..=block.last.0).contains(&number);
         let (is_granted, &Child { segment, ended, retired, .. }) = (child.blocks.iter().any(granted), child);
         if !is_granted {
-            self.object(
+            self.report(
                 Invariant::I2,
-                format!("node {node}, child {spi:08x}: number {number} is in no block of epoch {epoch}"),
+                format!("node {node}, Child SA {spi:08x}: number {number} is in no block of epoch {epoch}"),
             );
         }
-        self.owner(node, segment, epoch);
-        let ended = if self.is_planted(Invariant::I5) { ended.or(Some(Position::default())) } else { ended };
-        if ended.is_some_and(|position| self.knows_of(node, position)) {
-            self.object(
+        self.check_owner(node, segment, epoch);
+        let ended = if self.is_injected(Invariant::I5) { ended.or(Some(Position::default())) } else { ended };
+        if ended.is_some_and(|position| self.has_acted_on(node, position)) {
+            self.report(
                 Invariant::I5,
-                format!("node {node} sends on child {spi:08x}, which it knows to be deleted"),
+                format!("node {node} sends on Child SA {spi:08x} after applying its deletion"),
             );
         }
-        if retired.is_some_and(|position| self.knows_of(node, position)) {
-            self.object(
+        if retired.is_some_and(|position| self.has_acted_on(node, position)) {
+            self.report(
                 Invariant::I2,
-                format!("node {node} sends on child {spi:08x}, which it knows to be stale"),
+                format!("node {node} sends on Child SA {spi:08x} after learning that it is stale"),
             );
         }
     }
 
-    pub(super) fn knows_of(&self, node: NodeId, position: Position) -> bool {
+    pub(super) fn has_acted_on(&self, node: NodeId, position: Position) -> bool {
         let applied = self.esp.applied.get(&node).into_iter().flatten();
         let since = applied.filter(|(applied, _)| *applied >= position).map(|(_, at)| *at).min();
-        since.is_some_and(|since| self.now >= since + TOLD_WITHIN_MS.max(steps(2)))
+        since.is_some_and(|since| self.now >= since + WORKER_UPDATE_MS.max(steps(2)))
     }
 
-    /// Who writes for a segment must be whom the newest epoch names.
-    fn owner(&mut self, node: NodeId, segment: Segment, epoch: Epoch) {
+    /// Checks that the sender is the segment's owner in the newest epoch.
+    fn check_owner(&mut self, node: NodeId, segment: Segment, epoch: Epoch) {
         let grant = self.current.state.segment(segment);
-        let node = if self.is_planted(Invariant::I6) { NodeId(node.0 + 1_000_000) } else { node };
+        let node = if self.is_injected(Invariant::I6) { NodeId(node.0 + 1_000_000) } else { node };
         if grant.epoch != epoch || grant.owner.is_none_or(|owner| owner.node != node) {
             let owner = grant.owner.map(|owner| owner.node);
             let what = format!(
-                "node {node} writes for segment {segment} in epoch {epoch}; it is {owner:?}'s in {}",
+                "node {node} writes for segment {segment} in epoch {epoch}; the owner is {owner:?} in epoch {}",
                 grant.epoch
             );
-            self.object(Invariant::I6, what);
+            self.report(Invariant::I6, what);
         }
     }
 }
 
 fn key(record: &IkeRecord, child: &ChildRecord) -> Key {
-    (child.spi_out.0, place_of(record.path.peer.ip()))
+    (child.spi_out.0, client_index(record.path.peer.ip()))
 }
 
-/// Adds a block. False: some of its numbers were granted before. Within an epoch the same block comes again, and longer.
+/// Adds a block. Returns false if some of its numbers were granted before. Within an epoch, a block may be extended.
 fn grant(blocks: &mut Vec<Block>, block: Block) -> bool {
-    let begun = blocks.iter().position(|old| (old.epoch, old.first) == (block.epoch, block.first));
-    let fresh = begun.map_or(block.first.0, |place| blocks.remove(place).last.0 + 1);
+    let existing = blocks.iter().position(|old| (old.epoch, old.first) == (block.epoch, block.first));
+    let fresh = existing.map_or(block.first.0, |index| blocks.remove(index).last.0 + 1);
     let is_new = blocks.iter().all(|old| block.last < old.first || old.last.0 < fresh);
     blocks.push(block);
     is_new
@@ -225,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_may_grow_within_its_epoch_and_is_never_granted_twice() {
+    fn grant_allows_extension_and_detects_overlap() {
         let block =
             |epoch, first, last| Block { epoch: Epoch(epoch), first: EspSeq(first), last: EspSeq(last) };
         let mut blocks = Vec::new();

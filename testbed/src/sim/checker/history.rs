@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   era 0   ─ 1 ─ 2 ─ 3 ─ 4 ─ 5        4 and 5 are lost: allowed only if a restore took a disk back to 3 or less
-//!   era 9             └── 4 ─ 5 ─ 6    the current branch, by which packets are judged
+//!   era 9             └── 4 ─ 5 ─ 6    the current branch, against which packets are checked
 //! ```
 //!
 //! Within an era the log never forks (`Log`). `restores` decides whether a new branch is justified.
@@ -15,10 +15,10 @@ use raft::continuity::era;
 use raft::state::{Command, Outcome, Refusal, State, Touched, VotersAt};
 use raft::store::{Entry, LogId, Payload};
 
-use super::{Invariant, Judge};
+use super::{Checker, Invariant};
 
 #[derive(Default)]
-pub struct Book {
+pub struct History {
     points: BTreeMap<LogId, Point>,
     /// The last entry of each era, in the order in which the eras began.
     heads: Vec<LogId>,
@@ -38,14 +38,14 @@ pub struct Point {
     changed: Vec<Spi>,
 }
 
-/// How far a node has come: any place in a later branch is beyond all places in an earlier one.
+/// A node's progress. Any position in a later branch is greater than all positions in an earlier one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     pub branch: usize,
     pub index: u64,
 }
 
-impl Book {
+impl History {
     /// The last entry of the current branch.
     pub fn head(&self) -> Option<LogId> {
         self.heads.last().copied()
@@ -100,7 +100,7 @@ impl Point {
             Payload::Blank => return Ok(None),
         };
         let outcome = match &command {
-            Command::Assign(assign) if assign.is_by_other_voters(self.voters_at) => {
+            Command::Assign(assign) if assign.has_stale_voters(self.voters_at) => {
                 self.state.refuse(entry.id.index, Refusal::VotersChanged)
             }
             _ => self.state.apply(entry.id.index, &command),
@@ -114,9 +114,9 @@ impl Point {
     }
 }
 
-impl Judge {
-    /// A node has learned that its log is committed up to `upto`. That log has `entries`, which follow `purged`.
-    pub fn committed(&mut self, upto: Option<LogId>, purged: Option<LogId>, entries: &BTreeMap<u64, Entry>) {
+impl Checker {
+    /// Records that a node's log is committed up to `upto`. That log has `entries`, which follow `purged`.
+    pub fn on_commit(&mut self, upto: Option<LogId>, purged: Option<LogId>, entries: &BTreeMap<u64, Entry>) {
         let is_known = |id: &LogId| self.history.points.contains_key(id);
         let Some(upto) = upto.filter(|id| !is_known(id)) else { return };
         let mut new: Vec<&Entry> =
@@ -126,29 +126,29 @@ impl Judge {
         let parent = entries.range(..first).next_back().map(|(_, entry)| entry.id).or(purged);
         if new.is_empty() || parent.is_some_and(|id| !is_known(&id)) {
             return self
-                .object(Invariant::Log, format!("{upto} follows a snapshot that was never committed"));
+                .report(Invariant::Log, format!("{upto} follows a snapshot that was never committed"));
         }
         let branch = match self.history.branch(era(upto.term)) {
             Some(branch) if Some(self.history.heads[branch]) == parent => branch,
             Some(branch) => {
                 let head = self.history.heads[branch];
                 return self
-                    .object(Invariant::Log, format!("{upto} is committed, but does not follow {head}"));
+                    .report(Invariant::Log, format!("{upto} is committed, but does not follow {head}"));
             }
-            None => self.begin_branch(parent, upto),
+            None => self.start_branch(parent, upto),
         };
         self.extend(branch, parent, &new);
     }
 
     /// Makes the era of `upto` the current branch. It continues after `parent`.
-    fn begin_branch(&mut self, parent: Option<LogId>, upto: LogId) -> usize {
+    fn start_branch(&mut self, parent: Option<LogId>, upto: LogId) -> usize {
         let (head, kept) = (self.history.head(), self.history.last_shared(parent));
         let lost: Vec<LogId> = self.history.ancestors(head).take_while(|id| Some(*id) != kept).collect();
         self.restores.damaged.extend(lost.iter().flat_map(|id| &self.history.points[id].changed));
         self.current = self.history.point(parent);
         self.history.heads.push(upto);
         if head.is_some() {
-            self.discontinuity(upto, &lost);
+            self.check_discontinuity(upto, &lost);
         }
         self.history.heads.len() - 1
     }
@@ -158,7 +158,7 @@ impl Judge {
             let mut point = Point { parent, ..self.history.point(parent) };
             let applied = match point.apply(entry) {
                 Ok(applied) => applied,
-                Err(error) => return self.object(Invariant::Log, format!("entry {}: {error}", entry.id)),
+                Err(error) => return self.report(Invariant::Log, format!("entry {}: {error}", entry.id)),
             };
             if applied.is_some() {
                 self.history.commands.entry((era(entry.id.term), entry.id.index)).or_default().push(entry.id);
@@ -166,7 +166,7 @@ impl Judge {
             self.history.heads[branch] = entry.id;
             self.history.points.insert(entry.id, point.clone());
             if branch + 1 == self.history.heads.len() {
-                self.judge_entry(entry, point, applied);
+                self.check_entry(entry, point, applied);
             } else {
                 // A leader of an earlier era has learned of this commit after the discontinuity.
                 self.restores.damaged.extend(point.changed);

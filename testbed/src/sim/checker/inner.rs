@@ -1,4 +1,4 @@
-//! Inner packets: each is a note that says whose it is, so that one that comes twice, or to the wrong place, is known.
+//! Checks inner packets. Each is a probe that identifies its client, so duplicates and misdeliveries are detected.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,50 +6,51 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use raft::state::{NodeId, State};
 
 use super::history::Position;
-use super::{Invariant, Judge};
-use crate::client::place_of;
+use super::{Checker, Invariant};
+use crate::client::client_index;
 
 const MAGIC: [u8; 8] = *b"pontoon!";
 const HEADERS: usize = 28;
 const LEN: usize = HEADERS + MAGIC.len() + 16;
 const PORT: u16 = 9;
 
-/// How much of what came in before a crash may come in once more (`node::failover::replay_checkpoint`): what its standby was not told yet, and
-/// the time until the owner is found silent.
+/// Window before a crash whose packets may be delivered again (`node::failover::replay_checkpoint`): the checkpoint lag
+/// to the standby, plus the failure detection time.
 const BOUND_MS: u64 = 150;
 
-/// How old what a node has written of the children of others may be: where all lose power at once, nothing else is left.
-const TOLD_AGAIN_MS: u64 = 1_000;
+/// Maximum age of the checkpoints that a node has persisted for other nodes' SAs. After a total power loss, only these
+/// remain.
+const PERSISTED_AGE_MAX_MS: u64 = 1_000;
 
-/// An IPv4 packet with UDP, between a client and the protected network.
+/// A UDP/IPv4 probe between a client and the protected network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct Probe {
     pub from: Ipv4Addr,
     pub to: Ipv4Addr,
-    /// Whose note it is, and which one.
-    pub guest: u64,
+    /// The client's index and the probe's sequence number.
+    pub client: u64,
     pub number: u64,
 }
 
 #[derive(Default)]
-pub struct Book {
-    /// When each note came in, and in which branch of the history.
-    came_in: HashMap<(u64, u64), (u64, usize)>,
-    /// When segments were taken over, and since when their standbys may not have heard of what came in.
+pub struct InnerState {
+    /// The time and history branch of each probe's delivery.
+    delivered: HashMap<(u64, u64), (u64, usize)>,
+    /// For each takeover, the interval whose packets the standby may not have learned of.
     taken_over: Vec<(u64, u64)>,
 }
 
-impl Book {
-    /// Also when a process ends. `whole_at`: when all nodes heard each other last.
-    pub fn taken_over(&mut self, now: u64, whole_at: u64) {
-        let unheard_since = whole_at.min(now).saturating_sub(BOUND_MS);
-        if self.taken_over.last() != Some(&(unheard_since, now)) {
-            self.taken_over.push((unheard_since, now));
+impl InnerState {
+    /// Records a takeover or a process exit. `healthy_at` is the last time that all nodes were in sync.
+    pub fn record_takeover(&mut self, now: u64, healthy_at: u64) {
+        let unsynced_since = healthy_at.min(now).saturating_sub(BOUND_MS);
+        if self.taken_over.last() != Some(&(unsynced_since, now)) {
+            self.taken_over.push((unsynced_since, now));
         }
     }
 }
 
-impl Note {
+impl Probe {
     pub fn packet(&self) -> Vec<u8> {
         let mut packet = vec![0; LEN];
         packet[0] = 0x45;
@@ -65,89 +66,98 @@ impl Note {
         packet[22..24].copy_from_slice(&PORT.to_be_bytes());
         packet[24..26].copy_from_slice(&((LEN - 20) as u16).to_be_bytes());
         packet[HEADERS..HEADERS + 8].copy_from_slice(&MAGIC);
-        packet[HEADERS + 8..HEADERS + 16].copy_from_slice(&self.guest.to_be_bytes());
+        packet[HEADERS + 8..HEADERS + 16].copy_from_slice(&self.client.to_be_bytes());
         packet[HEADERS + 16..].copy_from_slice(&self.number.to_be_bytes());
         packet
     }
 
-    pub fn read(packet: &[u8]) -> Option<Note> {
+    pub fn read(packet: &[u8]) -> Option<Probe> {
         let packet = <&[u8; LEN]>::try_from(packet).ok()?;
         let number =
             |at: usize| packet[at..at + 8].iter().fold(0, |number, octet| number << 8 | u64::from(*octet));
         let address = |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
-        let (guest, sent) = (number(HEADERS + 8), number(HEADERS + 16));
-        let note = Note { from: address(12), to: address(16), guest, number: sent };
-        (packet[HEADERS..HEADERS + 8] == MAGIC).then_some(note)
+        let (client_id, sent) = (number(HEADERS + 8), number(HEADERS + 16));
+        let probe = Probe { from: address(12), to: address(16), client: client_id, number: sent };
+        (packet[HEADERS..HEADERS + 8] == MAGIC).then_some(probe)
     }
 
-    /// The answer of whoever it was sent to.
-    pub fn back(self) -> Note {
-        Note { from: self.to, to: self.from, ..self }
+    /// Returns the echo reply.
+    pub fn reply(self) -> Probe {
+        Probe { from: self.to, to: self.from, ..self }
     }
 }
 
-impl Judge {
-    /// Whether there is a note in clear in what everybody can read.
-    pub(super) fn tells(&self, datagram: &[u8]) -> bool {
+impl Checker {
+    /// Returns whether an outer datagram contains a probe in clear.
+    pub(super) fn contains_cleartext(&self, datagram: &[u8]) -> bool {
         datagram.len() >= LEN && datagram.windows(MAGIC.len()).any(|octets| octets == MAGIC)
     }
 
-    /// A packet reaches the protected network, by `node`. `outer`: where its client is.
-    pub fn inside(&mut self, node: NodeId, packet: &[u8], outer: impl Fn(u64) -> SocketAddr) -> Option<Note> {
-        self.note(node.0, packet);
-        let Some(note) = Note::read(packet) else {
-            self.object(Invariant::I8, format!("node {node} lets in what no client has sent"));
+    /// Checks a packet that `node` delivers to the protected network. `outer` returns a client's outer address.
+    pub fn check_inner(
+        &mut self,
+        node: NodeId,
+        packet: &[u8],
+        outer: impl Fn(u64) -> SocketAddr,
+    ) -> Option<Probe> {
+        self.hash_event(node.0, packet);
+        let Some(probe) = Probe::read(packet) else {
+            self.report(Invariant::I8, format!("node {node} delivers a packet that no client sent"));
             return None;
         };
-        let source = match self.is_planted(Invariant::I8) {
-            true => IpAddr::from(note.to),
-            false => IpAddr::from(note.from),
+        let source = match self.is_injected(Invariant::I8) {
+            true => IpAddr::from(probe.to),
+            false => IpAddr::from(probe.from),
         };
-        let peer = outer(note.guest);
+        let peer = outer(probe.client);
         let holds = |state: &State| {
             let mut holders = state.records().filter(|record| record.inner_addresses.contains(&source));
-            holders.any(|record| place_of(record.path.peer.ip()) == place_of(peer.ip()))
+            holders.any(|record| client_index(record.path.peer.ip()) == client_index(peer.ip()))
         };
-        // Its SA may have ended a moment ago, and the node does not know it yet.
-        let is_theirs = self.states.iter().rev().any(holds);
-        if !is_theirs {
-            self.object(
+        // The SA may just have been deleted, and the node may not have applied that yet.
+        let is_leased = self.states.iter().rev().any(holds);
+        if !is_leased {
+            self.report(
                 Invariant::I8,
-                format!("node {node} lets in a packet of {source}, which is not that client's"),
+                format!("node {node} delivers a packet from {source}, which is not that client's address"),
             );
         }
-        self.once(node, note);
-        if self.is_planted(Invariant::I7) {
-            self.once(node, note);
+        self.check_once(node, probe);
+        if self.is_injected(Invariant::I7) {
+            self.check_once(node, probe);
         }
-        Some(note)
+        Some(probe)
     }
 
-    /// With a process goes what it has told nobody yet, also where the same node takes its segments again.
-    pub fn remember(&mut self, processes: Vec<bool>) {
+    /// Tracks process exits. An exit loses replay state that was not yet sent, even if the same node regains its
+    /// segments.
+    pub fn track_processes(&mut self, processes: Vec<bool>) {
         let before = std::mem::replace(&mut self.processes, processes);
         if before.iter().zip(&self.processes).any(|(was, is)| *was && !is) {
-            let nobody_is_left = !self.processes.contains(&true);
-            let heard_at = if nobody_is_left { self.now.saturating_sub(TOLD_AGAIN_MS) } else { self.now };
-            self.inner.taken_over(self.now, heard_at);
+            let all_down = !self.processes.contains(&true);
+            let synced_at = if all_down { self.now.saturating_sub(PERSISTED_AGE_MAX_MS) } else { self.now };
+            self.inner.record_takeover(self.now, synced_at);
         }
     }
 
-    fn once(&mut self, node: NodeId, note: Note) {
+    fn check_once(&mut self, node: NodeId, probe: Probe) {
         let now = self.now;
         let here = (now, self.position_of(node).branch);
-        let Some((first, branch)) = self.inner.came_in.insert((note.guest, note.number), here) else {
+        let Some((first, branch)) = self.inner.delivered.insert((probe.client, probe.number), here) else {
             return;
         };
         // The bound after a crash does not extend across a discontinuity.
-        let is_stale = self.knows_of(node, Position { branch: branch + 1, index: 0 });
+        let is_stale = self.has_acted_on(node, Position { branch: branch + 1, index: 0 });
         if !is_stale && self.inner.taken_over.iter().any(|(since, until)| (*since..=*until).contains(&first))
         {
             self.repeats += 1;
             return;
         }
-        let (packet, client) = (note.number, note.guest);
-        let what = format!("node {node}: packet {packet} of client {client} came in {} ms ago", now - first);
-        self.object(Invariant::I7, what);
+        let (packet, client) = (probe.number, probe.client);
+        let what = format!(
+            "node {node}: packet {packet} of client {client} was already delivered {} ms ago",
+            now - first
+        );
+        self.report(Invariant::I7, what);
     }
 }

@@ -1,18 +1,18 @@
-//! The judge of a run: hears of every entry that is committed and of every packet that is sent, at that moment, and says
-//! which invariant does not hold.
+//! The checker of a run. It observes every commit and every sent packet as it happens, and reports invariant
+//! violations.
 //!
 //! ```text
-//!   first commit of an entry ─> a state of its own, always ahead of all nodes ─┬─ records   I4  I6  I9  I11
-//!                                                                              ├─ nodes     I5  I10
-//!   packets to clients ────────────────────────────────────────────────────────┼─ esp       I1  I2  I5  I6
-//!                                                                              ├─ ike       I1  I3
-//!   packets to the protected network, and to a client's programs ──────────────┼─ inner     I7  I8
-//!   all datagrams, and the files of the nodes ─────────────────────────────────┴─ secrets   I12
+//!   first commit of an entry ─> a reference state, always ahead of all nodes ───┬─ records   I4  I6  I9  I11
+//!                                                                               ├─ nodes     I5  I10
+//!   packets to clients ─────────────────────────────────────────────────────────┼─ esp       I1  I2  I5  I6
+//!                                                                               ├─ ike       I1  I3
+//!   packets to the protected network, and to a client's application ────────────┼─ inner     I7  I8
+//!   all datagrams, and the files of the nodes ──────────────────────────────────┴─ secrets   I12
 //! ```
 //!
-//! `history` keeps the log across discontinuities, and `restores` says what a restore may cost.
+//! `history` tracks the log across discontinuities, and `restores` defines which losses a restore justifies.
 //!
-//! It applies the log by the nodes' own `raft::state`, which has tests of its own, and knows nothing else of a node.
+//! The checker applies the log with the nodes' own `raft::state`, which has its own tests, and uses no other node code.
 
 mod esp;
 mod history;
@@ -37,61 +37,62 @@ use testbed::checkers::s22_secrets::Search;
 use crate::profile::{steps, timing};
 
 use history::Point;
-pub use inner::Note;
+pub use inner::Probe;
 
-/// Violations that are kept: the first ones tell the cause.
-const KEPT: usize = 20;
+/// Number of violations kept. The first ones show the cause.
+const VIOLATIONS_MAX: usize = 20;
 
-/// Entries that a working node may be behind.
+/// Entries by which a working node may lag.
 const BEHIND_MAX: usize = 64;
 
-/// How long it takes nodes that can hear each other again to do it: after a round of probes, their answers and what is said then.
-const HEARD_WITHIN_STEPS: u64 = 10;
+/// Steps for reconnected nodes to resynchronize after a round of probes: the acknowledgements and the messages that
+/// follow.
+const RESYNC_STEPS: u64 = 10;
 
-/// The invariants of the design, and what Raft promises.
+/// The invariants of the design, and Raft's guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
-    /// No number and no IV leaves twice with different content.
+    /// No sequence number or IV is sent twice with different content.
     I1,
     /// A number is sent only from a block that was committed to its epoch.
     I2,
-    /// What belongs to an authenticated IKE SA leaves after its commit, and is the same octets each time.
+    /// Messages of an authenticated IKE SA are sent only after their commit, and retransmissions are identical.
     I3,
-    /// An SA that a peer was told of stays.
+    /// An SA that was confirmed to a peer survives.
     I4,
-    /// What was deleted stays deleted.
+    /// A deleted SA stays deleted.
     I5,
-    /// One owner a segment and epoch; a deposed one is silent.
+    /// Each segment has one owner per epoch, and a deposed owner sends nothing.
     I6,
-    /// A packet comes in at most once.
+    /// A packet is delivered at most once.
     I7,
-    /// No inner packet in clear, to the wrong client, or from outside of its selectors.
+    /// No inner packet is sent in clear, to the wrong client, or from outside its selectors.
     I8,
     /// An inner address belongs to one client at a time.
     I9,
     /// Nodes at the same index have the same digest.
     I10,
-    /// Strangers write nothing to the log.
+    /// Unauthenticated peers write nothing to the log.
     I11,
     /// No key is in clear in a file or between nodes.
     I12,
-    /// Nothing panics, not even a task that nobody waits for.
+    /// Nothing panics, including detached tasks.
     S24,
-    /// Who hears nobody begins no term: he would depose a sound leader when he is back (Ongaro 2014, 9.6).
+    /// An isolated node starts no new term, which would depose a healthy leader on its return (Ongaro 2014, 9.6).
     PreVote,
-    /// What is committed is on the disks of a majority.
+    /// Every committed entry is on the disks of a majority.
     Durable,
     /// Each index has one entry per era.
     Log,
     /// A discontinuity happens only after a reboot or a restore, and only while no majority is intact and connected.
     Continuity,
-    /// When all is well again, all work again.
+    /// All nodes and tunnels recover once the faults have ended.
     Liveness,
 }
 
 impl Invariant {
-    /// Those for which a fault can be planted.
-    pub const PLANTED: [Invariant; 15] = [
+    /// The invariants for which the self-test can inject a violation.
+    pub const INJECTABLE: [Invariant; 15] = [
         Invariant::I1,
         Invariant::I2,
         Invariant::I3,
@@ -110,8 +111,8 @@ impl Invariant {
     ];
 
     pub fn parse(name: &str) -> Result<Invariant, String> {
-        let found = Invariant::PLANTED.into_iter().find(|invariant| format!("{invariant:?}") == name);
-        found.ok_or_else(|| format!("there is no invariant {name}"))
+        let found = Invariant::INJECTABLE.into_iter().find(|invariant| format!("{invariant:?}") == name);
+        found.ok_or_else(|| format!("unknown invariant {name}"))
     }
 }
 
@@ -123,115 +124,113 @@ pub struct Violation {
 }
 
 #[derive(Default)]
-pub struct Judge {
+pub struct Checker {
     pub now: u64,
-    /// When all nodes were at work and heard each other last.
-    whole_at: u64,
-    /// Since when all nodes are at work, with good ways between them.
-    whole_since: Option<u64>,
-    /// On which machines a process was a moment ago.
+    /// The last time that all nodes were running and in sync with each other.
+    healthy_at: u64,
+    /// Since when all nodes have been running, with good paths between them.
+    healthy_since: Option<u64>,
+    /// Which machines had a process in the previous step.
     processes: Vec<bool>,
     pub violations: Vec<Violation>,
-    /// What was judged, for the totals.
+    /// Counters for the totals.
     pub packets: u64,
     pub commits: u64,
     pub takeovers: u64,
-    /// Entries that gave an owner further numbers.
+    /// Entries that granted an owner more sequence numbers.
     pub reservations: u64,
-    /// Nodes that have left, and those that have taken the place of a dead one.
+    /// Nodes that have left, and nodes that have replaced a dead one.
     pub departures: u64,
     pub successors: u64,
-    /// Packets that came in once more after a crash, within the bound of `replay = "bounded"`.
+    /// Packets delivered twice after a crash, within the bound of `replay = "bounded"`.
     pub repeats: u64,
     pub discontinuities: u64,
     /// Committed entries that discontinuities have dropped.
     pub lost_entries: u64,
-    /// Of all that happened, in its order.
+    /// Hash of all events, in order.
     digest: DefaultHasher,
     /// The end of the current branch of the history.
     current: Point,
     /// The states after the last `BEHIND_MAX` commands.
     states: VecDeque<State>,
-    history: history::Book,
-    restores: restores::Book,
-    esp: esp::Book,
-    ike: ike::Book,
-    inner: inner::Book,
-    nodes: nodes::Book,
+    history: history::History,
+    restores: restores::RestoreState,
+    esp: esp::EspState,
+    ike: ike::IkeState,
+    inner: inner::InnerState,
+    nodes: nodes::NodesState,
     secrets: Search,
-    strangers: BTreeSet<SocketAddr>,
-    planted: Option<Invariant>,
+    unauthenticated: BTreeSet<SocketAddr>,
+    injected: Option<Invariant>,
 }
 
-/// Disks and the world tell it.
+/// A handle to the checker, shared by the disks and the world.
 #[derive(Clone, Default)]
-pub struct Shared(Arc<Mutex<Judge>>);
+pub struct SharedChecker(Arc<Mutex<Checker>>);
 
-impl Shared {
-    pub fn lock(&self) -> MutexGuard<'_, Judge> {
+impl SharedChecker {
+    pub fn lock(&self) -> MutexGuard<'_, Checker> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Judge {
-    /// From now on it hears what is not so, once or more, and must object by that invariant.
-    pub fn plant(&mut self, fault: Invariant) {
-        self.planted = Some(fault);
+impl Checker {
+    /// Falsifies the checker's input from now on, so that it must report a violation of `fault`.
+    pub fn inject(&mut self, fault: Invariant) {
+        self.injected = Some(fault);
     }
 
-    pub fn is_planted(&self, fault: Invariant) -> bool {
-        self.planted == Some(fault)
+    pub fn is_injected(&self, fault: Invariant) -> bool {
+        self.injected == Some(fault)
     }
 
-    pub fn object(&mut self, invariant: Invariant, what: impl Into<String>) {
-        if self.violations.len() < KEPT {
+    pub fn report(&mut self, invariant: Invariant, what: impl Into<String>) {
+        if self.violations.len() < VIOLATIONS_MAX {
             self.violations.push(Violation { at: self.now, invariant, what: what.into() });
         }
     }
 
-    /// Objects to what has panicked since `listen_for_panics`.
-    pub fn hear_of_panics(&mut self) {
+    /// Reports every panic since `listen_for_panics` as a violation.
+    pub fn report_panics(&mut self) {
         for what in PANICS.take() {
-            self.object(Invariant::S24, what);
+            self.report(Invariant::S24, what);
         }
     }
 
-    /// The same for two runs of one seed.
+    /// Returns the hash of all events, which is equal for two runs of one seed.
     pub fn digest(&self) -> u64 {
         self.digest.finish()
     }
 
-    pub fn note(&mut self, about: u64, octets: &[u8]) {
+    pub fn hash_event(&mut self, source: u64, octets: &[u8]) {
         self.digest.write_u64(self.now);
-        self.digest.write_u64(about);
+        self.digest.write_u64(source);
         self.digest.write(octets);
     }
 
-    /// What is committed, as the first node to know of it saw it.
+    /// Returns the committed state, as of the first node that learned of each commit.
     pub fn state(&self) -> &State {
         &self.current.state
     }
 
-    /// Whether at this moment all nodes are at work, with good ways between them.
-    pub fn is_whole(&mut self, whole: bool) {
-        self.whole_since = self.whole_since.filter(|_| whole).or(whole.then_some(self.now));
-        if self
-            .whole_since
-            .is_some_and(|since| self.now >= since + timing().probe_ms + steps(HEARD_WITHIN_STEPS))
+    /// Records whether all nodes are currently running, with good paths between them.
+    pub fn set_healthy(&mut self, healthy: bool) {
+        self.healthy_since = self.healthy_since.filter(|_| healthy).or(healthy.then_some(self.now));
+        if self.healthy_since.is_some_and(|since| self.now >= since + timing().probe_ms + steps(RESYNC_STEPS))
         {
-            self.whole_at = self.now;
+            self.healthy_at = self.now;
         }
     }
 
-    /// An address that knows no secret.
-    pub fn stranger(&mut self, address: SocketAddr) {
-        self.strangers.insert(address);
+    /// Registers the address of a client that has no valid PSK.
+    pub fn mark_unauthenticated(&mut self, address: SocketAddr) {
+        self.unauthenticated.insert(address);
     }
 
-    /// `entry` is committed in the current branch and leads to `point`.
-    fn judge_entry(&mut self, entry: &Entry, point: Point, applied: Option<(Command, Outcome)>) {
+    /// Checks `entry`, which is committed in the current branch and leads to `point`.
+    fn check_entry(&mut self, entry: &Entry, point: Point, applied: Option<(Command, Outcome)>) {
         let before = std::mem::replace(&mut self.current, point).state;
-        self.is_durable(entry);
+        self.check_durable(entry);
         self.commits += 1;
         self.digest.write_u64(entry.id.index);
         if before.stale().era() != self.current.state.stale().era() {
@@ -248,12 +247,12 @@ impl Judge {
                 _ => {}
             }
         }
-        self.counts_for_its_epoch(&command, &outcome);
-        self.ends(&outcome);
-        self.records(&command, &outcome);
-        self.blocks(&before, &outcome);
-        self.replies(&outcome);
-        self.keys(&outcome);
+        self.check_epoch(&command, &outcome);
+        self.track_deleted(&outcome);
+        self.check_new_sa(&command, &outcome);
+        self.track_blocks(&before, &outcome);
+        self.track_ike_messages(&outcome);
+        self.track_keys(&outcome);
         self.states.push_back(self.current.state.clone());
         if self.states.len() > BEHIND_MAX {
             self.states.pop_front();
@@ -271,7 +270,7 @@ thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The runtime of a node swallows the panic of a task, and the next crash of that node would heal it.
+/// Records all panics. A node's runtime swallows a task's panic, and the node's next crash would hide its effect.
 pub fn listen_for_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -280,8 +279,8 @@ pub fn listen_for_panics() {
     }));
 }
 
-/// A short name of some octets.
-fn name_of(octets: &[u8]) -> u64 {
+/// Returns a 64-bit hash of `octets`.
+fn fingerprint(octets: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(octets);
     hasher.finish()

@@ -1,4 +1,5 @@
-//! What an entry does to IKE SAs: an address has one holder, strangers have none, and nobody loses what he was told of.
+//! Checks entries that change IKE SAs: each address has one holder, unauthenticated peers get no SA, and confirmed SAs
+//! survive.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,35 +8,41 @@ use ipsec::record::{Change, Step};
 use ipsec::types::Spi;
 use raft::state::{Command, Outcome, Reserve};
 
-use super::{Invariant, Judge};
+use super::{Checker, Invariant};
 
-impl Judge {
-    /// Nothing of a deposed owner counts.
-    pub(super) fn counts_for_its_epoch(&mut self, command: &Command, outcome: &Outcome) {
+impl Checker {
+    /// Checks that no command of a deposed owner is accepted.
+    pub(super) fn check_epoch(&mut self, command: &Command, outcome: &Outcome) {
         let (Command::Sa(Change { guard, .. }) | Command::Reserve(Reserve { guard, .. })) = command else {
             return;
         };
         let epoch = self.current.state.segment(guard.segment).epoch;
         if outcome.result.is_ok() && guard.epoch != epoch {
-            let what = format!("entry {} is of epoch {}, and counts in {epoch}", outcome.index, guard.epoch);
-            self.object(Invariant::I6, what);
+            let what = format!(
+                "entry {} has epoch {}, but is accepted in epoch {epoch}",
+                outcome.index, guard.epoch
+            );
+            self.report(Invariant::I6, what);
         }
     }
 
-    pub(super) fn records(&mut self, command: &Command, outcome: &Outcome) {
+    pub(super) fn check_new_sa(&mut self, command: &Command, outcome: &Outcome) {
         let Command::Sa(change) = command else { return };
-        let begun = change.steps.iter().find_map(|step| match step {
+        let established = change.steps.iter().find_map(|step| match step {
             Step::Establish(record) => Some(record),
             _ => None,
         });
-        let Some(begun) = begun else { return };
-        if self.is_planted(Invariant::I11) {
-            self.stranger(begun.path.peer);
+        let Some(established) = established else { return };
+        if self.is_injected(Invariant::I11) {
+            self.mark_unauthenticated(established.path.peer);
         }
-        if self.strangers.contains(&begun.path.peer) {
-            self.object(
+        if self.unauthenticated.contains(&established.path.peer) {
+            self.report(
                 Invariant::I11,
-                format!("entry {} is of {}, who knows no secret", outcome.index, begun.path.peer),
+                format!(
+                    "entry {} creates an SA for {}, which has no valid PSK",
+                    outcome.index, established.path.peer
+                ),
             );
         }
         if outcome.result.is_err() {
@@ -46,11 +53,11 @@ impl Judge {
         for record in records {
             for address in &record.inner_addresses {
                 let peer = record.peer_id.to_string();
-                if self.is_planted(Invariant::I9) {
-                    holders.insert(*address, "somebody else".into());
+                if self.is_injected(Invariant::I9) {
+                    holders.insert(*address, "another client".into());
                 }
                 if holders.insert(*address, peer.clone()).is_some_and(|other| other != peer) {
-                    self.object(
+                    self.report(
                         Invariant::I9,
                         format!("{address} belongs to two clients, {peer} among them"),
                     );
@@ -59,14 +66,14 @@ impl Judge {
         }
     }
 
-    /// A client has the first of these IKE SAs, by the gateway's SPIs, and has not ended it. The others result from a rekey by
-    /// the gateway, which commits them only when the client's response arrives.
-    pub fn survives(&mut self, spis: &[Spi]) {
-        let planted = self.is_planted(Invariant::I4);
+    /// Checks that one of these IKE SAs exists, given by the gateway's SPIs. A client has the first and has not deleted
+    /// it. The others result from a rekey by the gateway, which commits them only when the client's response arrives.
+    pub fn check_survives(&mut self, spis: &[Spi]) {
+        let injected = self.is_injected(Invariant::I4);
         let exists =
-            |spi: &Spi| self.current.state.record(if planted { Spi(!spi.0) } else { *spi }).is_some();
+            |spi: &Spi| self.current.state.record(if injected { Spi(!spi.0) } else { *spi }).is_some();
         if let Some(spi) = spis.first().filter(|_| !spis.iter().any(exists)) {
-            self.object(Invariant::I4, format!("the IKE SA {spi}, which its client has, is gone"));
+            self.report(Invariant::I4, format!("the IKE SA {spi} is gone, but its client still has it"));
         }
     }
 }

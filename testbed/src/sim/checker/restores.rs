@@ -14,14 +14,14 @@ use raft::continuity::era;
 use raft::state::NodeId;
 use raft::store::LogId;
 
-use super::{Invariant, Judge};
-use crate::profile::stretched;
+use super::{Checker, Invariant};
+use crate::profile::scaled;
 
 /// Time for a campaign that began without an intact majority to commit its first entry.
 const CAMPAIGN_MS: u64 = 1_500;
 
 #[derive(Default)]
-pub struct Book {
+pub struct RestoreState {
     /// A node has rebooted or was restored since all nodes were last intact.
     in_doubt: bool,
     /// The lowest index to which a disk was restored in that time.
@@ -32,77 +32,77 @@ pub struct Book {
     pub damaged: BTreeSet<Spi>,
 }
 
-impl Judge {
-    /// The era of the current branch.
+impl Checker {
+    /// Returns the era of the current branch.
     pub fn era(&self) -> u64 {
         self.history.head().map_or(0, |head| era(head.term))
     }
 
-    /// A machine has lost its high-water mark.
-    pub fn rebooted(&mut self) {
-        self.restores.in_doubt |= !self.is_planted(Invariant::Continuity);
+    /// Records that a machine has lost its high-water mark.
+    pub fn on_reboot(&mut self) {
+        self.restores.in_doubt |= !self.is_injected(Invariant::Continuity);
     }
 
-    /// A disk was replaced by a copy whose log was committed up to `committed`.
-    pub fn restored(&mut self, committed: Option<LogId>) {
-        self.rebooted();
-        if !self.is_planted(Invariant::Durable) {
+    /// Records that a disk was replaced by a copy whose log was committed up to `committed`.
+    pub fn on_restore(&mut self, committed: Option<LogId>) {
+        self.on_reboot();
+        if !self.is_injected(Invariant::Durable) {
             let index = self.history.last_shared(committed).map_or(0, |id| id.index);
             self.restores.restored_to = Some(self.restores.restored_to.map_or(index, |it| it.min(index)));
         }
     }
 
-    /// Whether a node has not yet recovered from a restore.
+    /// Returns whether a node has not yet recovered from a restore.
     pub fn restore_pending(&self) -> bool {
         self.restores.restored_to.is_some()
     }
 
-    /// Reports the groups of intact nodes that hear each other now, and whether every machine is intact.
-    pub fn intact(&mut self, mut groups: impl Iterator<Item = Vec<NodeId>>, all: bool) {
+    /// Records the groups of intact nodes that are currently connected, and whether every machine is intact.
+    pub fn track_intact(&mut self, mut groups: impl Iterator<Item = Vec<NodeId>>, all: bool) {
         let has_majority = groups.any(|group| {
             let votes = |set: &BTreeSet<u64>| group.iter().filter(|node| set.contains(&node.0)).count();
             self.current.voters.iter().all(|set| 2 * votes(set) > set.len())
         });
-        let book = &mut self.restores;
-        book.majority_since = has_majority.then(|| book.majority_since.unwrap_or(self.now));
+        let state = &mut self.restores;
+        state.majority_since = has_majority.then(|| state.majority_since.unwrap_or(self.now));
         if all {
-            (book.in_doubt, book.restored_to) = (false, None);
+            (state.in_doubt, state.restored_to) = (false, None);
         }
     }
 
-    /// Whether this IKE SA or one of its children has not been rekeyed since a discontinuity.
+    /// Returns whether this IKE SA or one of its Child SAs has not been rekeyed since a discontinuity.
     pub fn is_stale(&self, spi: Spi) -> bool {
         let state = &self.current.state;
         let mut children = state.record(spi).into_iter().flat_map(|record| &record.children);
         state.stale().has_ike(spi) || children.any(|child| state.stale().has_child(child.spi_in))
     }
 
-    /// Whether the gateway may be unable to recover this IKE SA of a client at `peer`. A stale SA does not follow a client to
-    /// another address, because it cannot tell the client's packets from recorded ones.
+    /// Returns whether the gateway may be unable to recover this IKE SA of a client at `peer`. A stale SA does not
+    /// follow a client to another address, because it cannot distinguish the client's packets from replayed ones.
     pub fn is_damaged(&self, spi: Spi, peer: IpAddr) -> bool {
         let moved = self.current.state.record(spi).is_some_and(|record| record.path.peer.ip() != peer);
         self.restores.damaged.contains(&spi) || (moved && self.is_stale(spi))
     }
 
-    /// `first` is committed in a new era, whose log lacks the entries `lost`, newest first.
-    pub(super) fn discontinuity(&mut self, first: LogId, lost: &[LogId]) {
+    /// Checks a discontinuity: `first` is committed in a new era, whose log lacks the entries `lost`, newest first.
+    pub(super) fn check_discontinuity(&mut self, first: LogId, lost: &[LogId]) {
         self.discontinuities += 1;
         self.lost_entries += lost.len() as u64;
         self.retire_children();
         let since = self.restores.majority_since.take();
         if !self.restores.in_doubt {
-            self.object(
+            self.report(
                 Invariant::Continuity,
                 format!("{first} begins an era without a reboot or a restore"),
             );
-        } else if let Some(since) = since.filter(|since| self.now > since + stretched(CAMPAIGN_MS)) {
-            let what = format!("{first} begins an era, although a majority is intact since {since} ms");
-            self.object(Invariant::Continuity, what);
+        } else if let Some(since) = since.filter(|since| self.now > since + scaled(CAMPAIGN_MS)) {
+            let what = format!("{first} begins an era, although a majority has been intact since {since} ms");
+            self.report(Invariant::Continuity, what);
         }
         if let Some(oldest) = lost.last()
             && self.restores.restored_to.is_none_or(|index| oldest.index <= index)
         {
-            self.object(Invariant::Durable, format!("{oldest} is lost, although no restore removed it"));
+            self.report(Invariant::Durable, format!("{oldest} is lost, although no restore removed it"));
         }
     }
 }

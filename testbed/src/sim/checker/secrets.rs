@@ -1,17 +1,18 @@
-//! No key of an SA is in clear in a datagram, or in a file of a node: snapshots and replay marks are real files here.
+//! Checks that no SA key appears in clear in a datagram or in a node's files. Snapshots and replay checkpoints are real
+//! files here.
 //!
-//! The log and the connections between nodes are simulated, without their seals: those are searched by `cargo chaos`.
+//! The log and the connections between nodes are simulated without their encryption; `cargo chaos` searches those.
 
 use std::path::Path;
 
 use ipsec::record::{ChildKeys, IkeKeys};
 use raft::state::{Outcome, Touched};
 
-use super::{Invariant, Judge};
+use super::{Checker, Invariant};
 
-impl Judge {
-    /// Learns the keys that an entry has brought.
-    pub(super) fn keys(&mut self, outcome: &Outcome) {
+impl Checker {
+    /// Records the keys that an entry adds.
+    pub(super) fn track_keys(&mut self, outcome: &Outcome) {
         for touched in &outcome.touched {
             let Touched::Ike(spi) = *touched else { continue };
             let Some(record) = self.current.state.record(spi) else { continue };
@@ -22,30 +23,30 @@ impl Judge {
             });
             let name = format!("a key of {spi}");
             for key in [d, ai, ar, ei, er, pi, pr].into_iter().chain(of_children) {
-                self.secrets.learn(&name, key.as_bytes());
+                self.secrets.add(&name, key.as_bytes());
             }
         }
     }
 
-    /// What anybody on the way can read.
-    pub fn overhear(&mut self, datagram: &[u8]) {
-        let leaky = self.is_planted(Invariant::I12).then(|| self.current.state.records().next()).flatten();
+    /// Searches a datagram on the wire for keys.
+    pub fn search_datagram(&mut self, datagram: &[u8]) {
+        let leaky = self.is_injected(Invariant::I12).then(|| self.current.state.records().next()).flatten();
         match leaky {
-            Some(record) => self.secrets.look("a datagram", &[datagram, record.keys.d.as_bytes()].concat()),
-            None => self.secrets.look("a datagram", datagram),
+            Some(record) => self.secrets.scan("a datagram", &[datagram, record.keys.d.as_bytes()].concat()),
+            None => self.secrets.scan("a datagram", datagram),
         }
-        self.object_to_found();
+        self.report_found_keys();
     }
 
-    /// What anybody can read who takes the disks.
+    /// Searches all files under `below` for keys.
     pub fn search_files(&mut self, below: &Path) {
-        self.secrets.look_below(below);
-        self.object_to_found();
+        self.secrets.scan_dir(below);
+        self.report_found_keys();
     }
 
-    fn object_to_found(&mut self) {
+    fn report_found_keys(&mut self) {
         for what in self.secrets.take_found() {
-            self.object(Invariant::I12, what);
+            self.report(Invariant::I12, what);
         }
     }
 }

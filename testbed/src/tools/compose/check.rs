@@ -1,23 +1,23 @@
-//! What must hold of the cluster of containers.
+//! The end-to-end check of the containerized cluster.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Compose, EDGES, PATIENCE, PROJECT, docker};
+use super::{Compose, EDGES, PROJECT, TIMEOUT, docker};
 use crate::ensure;
 use crate::net::world::eventually;
 use crate::support::exec;
 use crate::support::outcome::{Context, Result, Stop};
 
-/// When the owner dies in the download.
-const INTO: Duration = Duration::from_millis(300);
+/// Time from the start of the download to the kill of the owner.
+const KILL_DELAY: Duration = Duration::from_millis(300);
 
-/// From nothing to nothing. What somebody has up is left alone.
+/// Creates, checks and removes the cluster. Skips the check if its containers already exist.
 pub fn check() -> Result {
     let compose = Compose::find()?;
     if compose.exists() {
-        return Err(Stop::Skipped("its containers are there already (cargo compose down)".into()));
+        return Err(Stop::Skipped("the containers already exist (cargo compose down)".into()));
     }
     let result = steps(&compose);
     if result.is_err() {
@@ -30,26 +30,26 @@ pub fn check() -> Result {
 
 fn steps(compose: &Compose) -> Result {
     compose.up()?;
-    only_process(compose)?;
+    check_only_process(compose)?;
     let before = spis(compose)?;
     println!("   undisturbed: {}", compose.download()?.trim());
-    let (owner, told) = std::thread::scope(|scope| -> Result<(String, String)> {
+    let (owner, output) = std::thread::scope(|scope| -> Result<(String, String)> {
         let download = scope.spawn(|| compose.download());
-        std::thread::sleep(INTO);
+        std::thread::sleep(KILL_DELAY);
         let owner = compose.kill_owner()?;
-        ensure!(!download.is_finished(), "rejected: the download was over before {owner} was killed");
+        ensure!(!download.is_finished(), "rejected: the download ended before {owner} was killed");
         Ok((owner, download.join().map_err(|_| "the download panicked")??))
     })?;
-    println!("   {owner} killed in it: {}", told.trim());
-    ensure!(spis(compose)? == before, "the client has another tunnel");
+    println!("   {owner} killed during the download: {}", output.trim());
+    ensure!(spis(compose)? == before, "the client's tunnel was replaced");
     compose.up()?;
-    ensure!(spis(compose)? == before, "the client has another tunnel, after the start of {owner}");
+    ensure!(spis(compose)? == before, "the client's tunnel was replaced after {owner} restarted");
 
-    // Stopping is draining: a clean end, and the tunnel is elsewhere.
+    // A stop drains the node: it exits cleanly and the tunnel moves.
     let owner = owner_of(compose)?;
     docker(&["stop", &compose.container(&owner)?])?;
     let code = compose.inspect(&owner, "{{.State.ExitCode}}")?;
-    ensure!(code == "0", "{owner} ended with {code}");
+    ensure!(code == "0", "{owner} exited with {code}");
     ensure!(owner_of(compose)? != owner, "the tunnel is still at {owner}");
     compose.up()?;
 
@@ -64,14 +64,14 @@ fn steps(compose: &Compose) -> Result {
         docker(&["kill", "--signal", "KILL", &compose.container(edge)?])?;
     }
     compose.up()?;
-    ensure!(spis(compose)? == before, "the client has another tunnel, after the start of all");
+    ensure!(spis(compose)? == before, "the client's tunnel was replaced after all gateways restarted");
     println!("   after all three were killed: {}", compose.download()?.trim());
     Ok(())
 }
 
-fn only_process(compose: &Compose) -> Result {
-    // A health check may just begin, as a process of the engine's.
-    eventually(PATIENCE, || {
+fn check_only_process(compose: &Compose) -> Result {
+    // Retry, because the engine may just be starting a health check process.
+    eventually(TIMEOUT, || {
         for edge in EDGES {
             let processes = docker(&["top", &compose.container(edge)?, "-o", "pid,comm"])?;
             // The first line is the heading.
@@ -83,9 +83,9 @@ fn only_process(compose: &Compose) -> Result {
     })
 }
 
-/// The SPIs of the tunnel, as the client shows them.
+/// Returns the SPIs of the tunnel, as the client shows them.
 fn spis(compose: &Compose) -> Result<(String, String)> {
-    let sas = compose.within("client", &["swanctl", "--list-sas"])?;
+    let sas = compose.exec_in("client", &["swanctl", "--list-sas"])?;
     let word = |mark: &str| {
         let found =
             sas.split_whitespace().find(|word| word.ends_with(mark) || word.ends_with(&format!("{mark}*")));
@@ -95,9 +95,7 @@ fn spis(compose: &Compose) -> Result<(String, String)> {
 }
 
 fn owner_of(compose: &Compose) -> Result<String> {
-    eventually(PATIENCE, || {
-        Ok(compose.sa()?["owner"].as_str().context("the tunnel has no owner")?.to_owned())
-    })
+    eventually(TIMEOUT, || Ok(compose.sa()?["owner"].as_str().context("the tunnel has no owner")?.to_owned()))
 }
 
 fn id_of(compose: &Compose, edge: &str) -> Result<u64> {

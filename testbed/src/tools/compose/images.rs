@@ -1,4 +1,4 @@
-//! The images, where none can be pulled: bases out of Debian's packages, the program from this workspace.
+//! Builds the images without a registry: the bases from Debian packages, the program from this workspace.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::support::{exec, root};
 const BASE: &str = "pontoon/base";
 const CLIENT_BASE: &str = "pontoon/client-base";
 const SUITE: &str = "bookworm";
-/// What the client's image has besides.
+/// Additional packages in the client's image.
 const CLIENT_PACKAGES: [&str; 5] = [
     "strongswan-charon",
     "strongswan-swanctl",
@@ -19,7 +19,7 @@ const CLIENT_PACKAGES: [&str; 5] = [
     "libstrongswan-standard-plugins",
     "libstrongswan-extra-plugins",
 ];
-/// What nobody reads in a container.
+/// Directories excluded from the images.
 const NOT_NEEDED: [&str; 6] = [
     "usr/share/doc",
     "usr/share/man",
@@ -29,10 +29,10 @@ const NOT_NEEDED: [&str; 6] = [
     "var/lib/apt/lists",
 ];
 
-/// Makes all images; the bases only once on a machine.
+/// Builds all images. The bases are built only once per machine.
 pub fn make() -> Result {
     make_bases()?;
-    let context = tempfile::tempdir().context("temporary folder")?;
+    let context = tempfile::tempdir().context("temporary directory")?;
     let scripts = context.path().join("testbed/compose");
     std::fs::create_dir_all(&scripts).context("folder")?;
     for entry in std::fs::read_dir(root().join("testbed/compose")).context("testbed/compose")? {
@@ -52,7 +52,7 @@ pub fn make() -> Result {
         {
             build.args(["--build-arg", &argument]);
         }
-        // The builder that every engine has.
+        // Use the legacy builder, which every engine has.
         build.env("DOCKER_BUILDKIT", "0");
         exec::run(build.arg("--file").arg(&dockerfile).arg(context.path()))?;
     }
@@ -63,14 +63,14 @@ fn exists(image: &str) -> bool {
     docker(&["image", "inspect", image]).is_ok()
 }
 
-/// Two root file systems out of Debian's packages, unless the engine has them.
+/// Builds the two base images from Debian packages, unless the engine has them.
 pub fn make_bases() -> Result {
     if exists(BASE) && exists(CLIENT_BASE) {
         return Ok(());
     }
     exec::require("debootstrap")?;
     sandbox::require_root()?;
-    let folder = tempfile::tempdir().context("temporary folder")?;
+    let folder = tempfile::tempdir().context("temporary directory")?;
     let root = folder.path();
     exec::run(Command::new("debootstrap").args(["--variant=minbase", "--include=busybox", SUITE]).arg(root))?;
     import(root, BASE)?;

@@ -1,10 +1,10 @@
 //! `cargo compose`: three gateways, a client and a web server as containers (`testbed/compose/`).
 //!
 //! ```text
-//!   up          images, containers, cluster, tunnel: from nothing, or whatever is missing of it
-//!   download    a file through the tunnel, its hash compared
-//!   kill-owner  SIGKILL to the gateway that has the tunnel; `up` starts it again
-//!   check       all of that, a deleted volume and an abrupt stop of everything: what `cargo verify --full` runs
+//!   up          creates whatever is missing: images, containers, cluster, tunnel
+//!   download    downloads a file through the tunnel and checks its hash
+//!   kill-owner  sends SIGKILL to the gateway that owns the tunnel; `up` restarts it
+//!   check       all of that, plus a deleted volume and a kill of all gateways; run by `cargo verify --full`
 //! ```
 //!
 //! Works with `docker compose` and with docker-compose 1.29.2.
@@ -25,13 +25,13 @@ use crate::net::world::eventually;
 use crate::support::outcome::{Context, Result, Stop};
 use crate::support::{exec, root};
 
-/// Of the containers, networks and volumes, and of nothing else on the machine.
+/// The compose project name, which separates these containers, networks and volumes from all others.
 const PROJECT: &str = "pontoon-compose";
 const EDGES: [&str; 3] = ["edge-1", "edge-2", "edge-3"];
-/// How long a cluster of containers may take to be there.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Time allowed for the containers to form a cluster.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The engine of this machine, and the tool that reads the compose file.
+/// The local container engine and the tool that reads the compose file.
 #[derive(Debug)]
 pub struct Compose {
     tool: &'static [&'static str],
@@ -45,11 +45,11 @@ pub fn prepare() -> Result {
 }
 
 impl Compose {
-    /// Skips by name where no engine answers.
+    /// Finds the compose tool. Returns a skip with the reason if there is none or no engine responds.
     pub fn find() -> Result<Compose> {
         exec::require("docker")?;
         exec::run(Command::new("docker").args(["version", "--format", "{{.Server.Version}}"]))
-            .map_err(|_| Stop::Skipped("no container engine answers".into()))?;
+            .map_err(|_| Stop::Skipped("no container engine responds".into()))?;
         let tools: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
         let works =
             |tool: &&&[&str]| exec::run(Command::new(tool[0]).args(&tool[1..]).arg("version")).is_ok();
@@ -59,46 +59,46 @@ impl Compose {
         Ok(Compose { tool, file: root().join("testbed/compose/docker-compose.yml") })
     }
 
-    /// Everything that is missing, up to a tunnel.
+    /// Creates whatever is missing and waits for the tunnel.
     pub fn up(&self) -> Result {
         images::make()?;
         self.tool(&["up", "--detach", "--no-build"])?;
         let form = self.container("form")?;
         let code = docker(&["wait", &form])?;
         let log = exec::tail(&self.log("form")?, 8);
-        ensure!(code.trim() == "0", "the cluster was not made: {log}");
+        ensure!(code.trim() == "0", "the cluster did not form: {log}");
         self.wait_healthy()?;
         self.wait_tunnel()
     }
 
-    /// Whether any container of it exists, running or not.
+    /// Returns whether any container of the project exists, running or not.
     fn exists(&self) -> bool {
         ["form", "client", "server"].into_iter().chain(EDGES).any(|service| self.container(service).is_ok())
     }
 
-    /// Takes all of it away, volumes included.
+    /// Removes all containers, networks and volumes.
     pub fn down(&self) -> Result {
         self.tool(&["down", "--volumes", "--remove-orphans", "--timeout", "30"])
     }
 
-    /// Downloads through the tunnel; gives what the client says of it.
+    /// Downloads through the tunnel and returns the client's output.
     pub fn download(&self) -> Result<String> {
-        self.within("client", &["sh", "/usr/local/bin/download.sh"])
+        self.exec_in("client", &["sh", "/usr/local/bin/download.sh"])
     }
 
-    /// Kills the gateway that has the tunnel; gives its name.
+    /// Kills the gateway that owns the tunnel and returns its name.
     pub fn kill_owner(&self) -> Result<String> {
         let owner = self.sa()?["owner"].as_str().context("the tunnel has no owner")?.to_owned();
         docker(&["kill", "--signal", "KILL", &self.container(&owner)?])?;
         Ok(owner)
     }
 
-    /// What any gateway that runs prints.
+    /// Returns the status of any running gateway.
     pub fn status(&self) -> Result<String> {
         self.pontoon(&["status"])
     }
 
-    /// The only tunnel, by the word of a gateway that runs.
+    /// Returns the only tunnel, as a running gateway reports it.
     fn sa(&self) -> Result<Value> {
         let text = self.pontoon(&["-o", "json", "sas"])?;
         let document: Value = serde_json::from_str(&text).context(&text)?;
@@ -107,12 +107,12 @@ impl Compose {
         Ok(sas[0].clone())
     }
 
-    /// A command of pontoon in the first gateway that runs.
+    /// Runs a pontoon command in the first running gateway.
     fn pontoon(&self, arguments: &[&str]) -> Result<String> {
-        let mut last = Stop::Failed("no gateway runs".into());
+        let mut last = Stop::Failed("no gateway is running".into());
         for edge in EDGES {
-            let words: Vec<&str> = ["pontoon"].iter().chain(arguments).copied().collect();
-            match self.within(edge, &words) {
+            let args: Vec<&str> = ["pontoon"].iter().chain(arguments).copied().collect();
+            match self.exec_in(edge, &args) {
                 Ok(text) => return Ok(text),
                 Err(stop) => last = stop,
             }
@@ -121,7 +121,7 @@ impl Compose {
     }
 
     fn wait_healthy(&self) -> Result {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             for service in EDGES.into_iter().chain(["server"]) {
                 let health = self.inspect(service, "{{.State.Health.Status}}")?;
                 ensure!(health == "healthy", "{service} is {health}: {}", exec::tail(&self.log(service)?, 5));
@@ -131,8 +131,8 @@ impl Compose {
     }
 
     fn wait_tunnel(&self) -> Result {
-        eventually(PATIENCE, || {
-            let sas = self.within("client", &["swanctl", "--list-sas"])?;
+        eventually(TIMEOUT, || {
+            let sas = self.exec_in("client", &["swanctl", "--list-sas"])?;
             ensure!(
                 sas.contains("INSTALLED"),
                 "the client has no tunnel: {}",
@@ -147,17 +147,18 @@ impl Compose {
         Ok(docker(&["inspect", "--format", format, &container])?.trim().to_owned())
     }
 
-    fn within(&self, service: &str, words: &[&str]) -> Result<String> {
+    fn exec_in(&self, service: &str, args: &[&str]) -> Result<String> {
         let container = self.container(service)?;
-        docker(&[&["exec", &container], words].concat())
+        docker(&[&["exec", &container], args].concat())
     }
 
-    /// The container of a service, running or not. Its name is not the same with both tools; its labels are.
+    /// Returns the ID of a service's container, running or not. Uses labels, because the two tools name containers
+    /// differently.
     fn container(&self, service: &str) -> Result<String> {
         let project = format!("label=com.docker.compose.project={PROJECT}");
         let service_is = format!("label=com.docker.compose.service={service}");
         let ids = docker(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service_is])?;
-        ids.lines().next().map(str::to_owned).context(format!("there is no container of {service}"))
+        ids.lines().next().map(str::to_owned).context(format!("no container for {service}"))
     }
 
     fn log(&self, service: &str) -> Result<String> {

@@ -5,30 +5,30 @@
 use std::time::{Duration, Instant};
 
 use super::Item;
-use crate::net::world::host_stall::Watch;
+use crate::net::world::host_stall::StallMonitor;
 use crate::support::cargo::TestProgram;
 use crate::support::exec;
 use crate::support::outcome::{Context, Result, Stop};
-use crate::support::parallel::side_by_side;
+use crate::support::parallel::parallel_map;
 
-/// Tests whose verdict depends on the speed of the host. Only the full tier runs them, one at a time.
+/// Tests whose result depends on the speed of the host. Only the full tier runs them, one at a time.
 pub const REAL_TIME: &[&str] = &[
-    "a_long_list_is_looked_up_quickly",
-    "a_cut_connection_is_seen_at_once_and_made_again",
-    "a_silent_member_is_down_until_it_speaks_again",
+    "lookup_in_large_crl_is_fast",
+    "cut_connection_is_detected_and_redialled",
+    "stalled_member_is_down_until_it_responds",
     "a_slow_snapshot_delays_no_heartbeat",
     "a_busy_control_plane_delays_no_heartbeat",
-    "who_hangs_is_not_waited_for",
+    "drain_skips_unresponsive_nodes",
     "a_drain_loses_nothing",
 ];
 
-/// Test programs at a time. Many of their tests wait for timers or the disk.
-const AT_ONCE: usize = 2;
+/// Number of test programs that run in parallel. Many of their tests wait for timers or the disk.
+const CONCURRENCY: usize = 2;
 
 /// Runs all tests but those of [`REAL_TIME`].
 pub fn untimed(programs: &[TestProgram]) -> Result<Vec<Item>> {
     let skips: Vec<&str> = REAL_TIME.iter().flat_map(|name| ["--skip", name]).collect();
-    all(programs, &skips, AT_ONCE)
+    all(programs, &skips, CONCURRENCY)
 }
 
 /// Runs the tests of [`REAL_TIME`].
@@ -36,26 +36,26 @@ pub fn timed(programs: &[TestProgram]) -> Result<Vec<Item>> {
     all(programs, &[&["--test-threads=1"], REAL_TIME].concat(), 1)
 }
 
-fn all(programs: &[TestProgram], arguments: &[&str], at_once: usize) -> Result<Vec<Item>> {
+fn all(programs: &[TestProgram], arguments: &[&str], concurrency: usize) -> Result<Vec<Item>> {
     exec::settle_disk();
-    let found = side_by_side(at_once, programs.iter(), |program| watched(program, arguments));
+    let found = parallel_map(concurrency, programs.iter(), |program| run_with_retry(program, arguments));
     Ok(found.into_iter().collect::<Result<Vec<_>>>()?.concat())
 }
 
-/// Runs one program, and once more those of its tests that failed while the host itself stalled.
-fn watched(program: &TestProgram, arguments: &[&str]) -> Result<Vec<Item>> {
-    let watch = Watch::begin(&std::env::temp_dir())?;
+/// Runs one program, and reruns the tests that failed if the host stalled during the run.
+fn run_with_retry(program: &TestProgram, arguments: &[&str]) -> Result<Vec<Item>> {
+    let watch = StallMonitor::start(&std::env::temp_dir())?;
     let mut found = run(program, arguments)?;
-    let standstill = watch.end();
+    let stall = watch.finish();
     let failed: Vec<&str> =
         found.iter().filter(|item| item.failed()).map(|item| item.name.as_str()).collect();
-    if failed.is_empty() || !standstill.explains_lateness() {
+    if failed.is_empty() || !stall.explains_lateness() {
         return Ok(found);
     }
-    println!("   {standstill}: the failed tests of {} run once more", program.name);
+    println!("   {stall}: rerunning the failed tests of {}", program.name);
     let again = run(program, &[&["--exact"], &failed[..]].concat())?;
     for item in found.iter_mut().filter(|item| item.failed()) {
-        item.repeated = item.fault.as_ref().map(|why| format!("{standstill}: {why}"));
+        item.repeated = item.fault.as_ref().map(|why| format!("{stall}: {why}"));
         // A test that does not run again has not passed.
         if let Some(second) = again.iter().find(|second| second.name == item.name) {
             (item.fault, item.skipped) = (second.fault.clone(), second.skipped);
@@ -64,7 +64,7 @@ fn watched(program: &TestProgram, arguments: &[&str]) -> Result<Vec<Item>> {
     Ok(found)
 }
 
-/// A program that fails without naming a failed test is an item of its own.
+/// Runs one program. If it fails without naming a failed test, that is reported as a separate item.
 fn run(program: &TestProgram, arguments: &[&str]) -> Result<Vec<Item>> {
     let start = Instant::now();
     let output = program.command().arg("--show-output").args(arguments).output().context(&program.name)?;
@@ -85,13 +85,14 @@ fn run(program: &TestProgram, arguments: &[&str]) -> Result<Vec<Item>> {
     Ok(found)
 }
 
-/// Lines of what a failed test has printed that the summary repeats: its output is far above.
+/// Lines of a failed test's output that the summary repeats, because the original is far above.
 const REPEATED_LINES: usize = 30;
 
-/// One item a test. A passing test that printed `skipped ...` counts as skipped, with what it printed as the reason.
+/// Returns one item per test. A passing test that printed `skipped ...` counts as skipped, with that text as the
+/// reason.
 fn read_test_output(text: &str) -> Vec<Item> {
     let mut items: Vec<Item> = Vec::new();
-    let mut speaking = String::new();
+    let mut current_test = String::new();
     let mut repeated = 0;
     for line in text.lines() {
         if let Some((name, result)) = line.strip_prefix("test ").and_then(|rest| rest.split_once(" ... ")) {
@@ -104,19 +105,19 @@ fn read_test_output(text: &str) -> Vec<Item> {
         } else if let Some(name) =
             line.strip_prefix("---- ").and_then(|rest| rest.strip_suffix(" stdout ----"))
         {
-            name.clone_into(&mut speaking);
+            name.clone_into(&mut current_test);
             repeated = 0;
         } else if line == "failures:" || line == "successes:" {
-            speaking.clear();
+            current_test.clear();
         } else if repeated < REPEATED_LINES
-            && let Some(item) = items.iter_mut().rev().find(|item| item.name == speaking)
+            && let Some(item) = items.iter_mut().rev().find(|item| item.name == current_test)
             && let (Some(fault), false) = (&mut item.fault, item.skipped)
         {
             repeated += 1;
             fault.push_str("\n    ");
             fault.push_str(line);
         } else if line.trim_start().get(..7).is_some_and(|word| word.eq_ignore_ascii_case("skipped"))
-            && let Some(item) = items.iter_mut().rev().find(|item| item.name == speaking)
+            && let Some(item) = items.iter_mut().rev().find(|item| item.name == current_test)
             && (item.fault.is_none() || item.skipped)
         {
             item.skipped = true;
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn results_of_a_test_run() {
+    fn test_output_is_parsed_into_items() {
         let text = "\
 running 4 tests
 test a::b ... ok

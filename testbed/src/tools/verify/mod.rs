@@ -5,8 +5,9 @@
 //!          └─ at low priority: format, clippy, docs, doc tests, simulation ───────┘
 //! ```
 //!
-//! Only `--full` runs the steps in brackets, all scenarios and the longer simulation. No verdict of the quick tier depends on
-//! the speed of the host. A step that fails does not stop later ones. The last line is `N passed, N failed, N skipped`.
+//! Only `--full` runs the steps in brackets, all scenarios and the longer simulation. No result of the quick tier
+//! depends on the speed of the host. A step that fails does not stop later ones. The last line is `N passed, N failed,
+//! N skipped`.
 
 mod libtest;
 mod summary;
@@ -26,24 +27,24 @@ use crate::support::outcome::{Context, Result, Stop};
 use crate::support::{cargo, exec, root};
 use crate::tools::{compose, lanes, mutants, spec};
 
-/// What the command line chose.
+/// The command-line options of `cargo verify`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Choice {
+pub struct VerifyOptions {
     /// The full tier instead of the quick one.
     pub full: bool,
-    /// Leaves the scenarios out, and says so.
+    /// Skips the scenarios and reports them as skipped.
     pub without_scenarios: bool,
 }
 
-/// Runs all steps of a tier; true when nothing failed.
-pub fn verify(choice: Choice) -> Result<bool> {
+/// Runs all steps of a tier. Returns true if nothing failed.
+pub fn verify(choice: VerifyOptions) -> Result<bool> {
     ensure!(cargo::FAULTS, "this needs a debug build with the feature `faults`; run `cargo verify`");
     let run = Run::new(choice);
-    let (beside, alone) = lanes::of_tier(choice.full);
+    let (parallel, exclusive) = lanes::of_tier(choice.full);
     std::thread::scope(|scope| {
-        // Downloads overlap with the build. If one fails, the step that needs it says what is missing.
+        // Downloads overlap with the build. If one fails, the step that needs it reports what is missing.
         let images = choice.full.then(|| scope.spawn(compose::prepare));
-        let newer = (choice.full && !choice.without_scenarios).then(|| scope.spawn(newer::make));
+        let newer = (choice.full && !choice.without_scenarios).then(|| scope.spawn(newer::install));
         let mut programs = Vec::new();
         run.step("build", || cargo::build_tests().map(|built| programs = built));
         let built = !programs.is_empty();
@@ -61,25 +62,25 @@ pub fn verify(choice: Choice) -> Result<bool> {
             let _ = images.join();
             std::thread::scope(|scope| {
                 scope.spawn(|| run.step("compose", compose::check));
-                run.step("mutants", || mutants::hunt(&programs));
+                run.step("mutants", || mutants::run_with(&programs));
             });
         }
         if let Some(Ok(Err(why))) = newer.map(|newer| newer.join()) {
             println!("   no newer strongSwan: {why}");
         }
-        run.scenarios("scenarios", &beside, lanes::AT_ONCE);
+        run.scenarios("scenarios", &parallel, lanes::CONCURRENCY);
         if let Err(panic) = background.join() {
             std::panic::resume_unwind(panic);
         }
         if choice.full {
             run.group("real-time tests", || libtest::timed(&programs));
-            run.scenarios("real-time scenarios", &alone, 1);
+            run.scenarios("real-time scenarios", &exclusive, 1);
         }
     });
     Ok(run.finish())
 }
 
-/// `cargo fix-all`: what can be put right by a program.
+/// `cargo fix-all`: applies clippy's fixes and formats the code.
 pub fn fix() -> Result {
     cargo::run(&mut cargo::workspace(
         "clippy",
@@ -90,8 +91,8 @@ pub fn fix() -> Result {
 
 /// One run of a tier, shared by the threads that run its steps.
 struct Run {
-    choice: Choice,
-    begun: Instant,
+    choice: VerifyOptions,
+    started: Instant,
     /// The time that cargo took to build and start this program.
     before: Duration,
     results: Mutex<Results>,
@@ -104,17 +105,17 @@ struct Results {
 }
 
 impl Run {
-    fn new(choice: Choice) -> Run {
+    fn new(choice: VerifyOptions) -> Run {
         let before = process_age().unwrap_or_default();
         let results = Results { items: Vec::new(), durations: vec![("testbed build", before)] };
-        Run { choice, begun: Instant::now(), before, results: Mutex::new(results) }
+        Run { choice, started: Instant::now(), before, results: Mutex::new(results) }
     }
 
     fn results(&self) -> MutexGuard<'_, Results> {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The steps that only compute. They get the processor time that tests and scenarios leave unused.
+    /// Runs the CPU-bound steps at low priority, on the CPU time that tests and scenarios leave unused.
     fn in_background(&self, built: bool) {
         // On Linux the priority belongs to the calling thread, and its child processes inherit it.
         if let Err(error) = rustix::process::nice(19) {
@@ -132,42 +133,42 @@ impl Run {
         }
     }
 
-    fn scenarios(&self, name: &'static str, scenarios: &[Scenario], at_once: usize) {
+    fn scenarios(&self, name: &'static str, scenarios: &[Scenario], concurrency: usize) {
         let possible = match self.choice.without_scenarios {
-            true => Err(Stop::Skipped("left out by request".into())),
+            true => Err(Stop::Skipped("skipped by request".into())),
             false => sandbox::require(),
         };
         self.group(name, || match &possible {
-            Ok(()) => Ok(lanes::run(scenarios, at_once)),
+            Ok(()) => Ok(lanes::run(scenarios, concurrency)),
             Err(_) => {
                 Ok(scenarios.iter().map(|one| Item::new(one.name, &possible, Duration::ZERO)).collect())
             }
         });
     }
 
-    /// A step with one result.
+    /// Runs a step with one result.
     fn step(&self, name: &'static str, work: impl FnOnce() -> Result) {
         self.group(name, || Ok(vec![Item::new(name, &work(), Duration::ZERO)]));
     }
 
-    /// A step with a result for each test or scenario in it.
+    /// Runs a step with a result for each test or scenario in it.
     fn group(&self, name: &'static str, work: impl FnOnce() -> Result<Vec<Item>>) {
         println!("== {name}");
         let start = Instant::now();
         let items = work().unwrap_or_else(|stop| vec![Item::new(name, &Err(stop), Duration::ZERO)]);
         let took = start.elapsed();
-        let verdict = match (items.iter().any(Item::failed), items.iter().all(|item| item.skipped)) {
+        let label = match (items.iter().any(Item::failed), items.iter().all(|item| item.skipped)) {
             (true, _) => "FAILED",
             (false, true) => "skipped",
             (false, false) => "ok",
         };
-        println!("   {name} {verdict} after {:.1} s", took.as_secs_f64());
+        println!("   {name} {label} after {:.1} s", took.as_secs_f64());
         let mut results = self.results();
         results.items.extend(items);
         results.durations.push((name, took));
     }
 
-    /// Prints the durations and the summary; true when nothing failed.
+    /// Prints the durations and the summary. Returns true if nothing failed.
     fn finish(&self) -> bool {
         let results = self.results();
         println!("\nduration of each step (some overlap):");
@@ -177,11 +178,12 @@ impl Run {
         if !self.choice.full {
             println!("this was the quick tier; `cargo verify --full` runs everything");
         }
-        summary::summarise_after(&results.items, (self.before + self.begun.elapsed()).as_secs_f64())
+        summary::summarise_after(&results.items, (self.before + self.started.elapsed()).as_secs_f64())
     }
 }
 
-/// The time since this process started. `cargo run` replaces itself with the program, so this includes its build.
+/// Returns the time since this process started. `cargo run` replaces itself with the program, so this includes its
+/// build.
 fn process_age() -> Option<Duration> {
     const START_TIME_AFTER_NAME: usize = 19;
     const TICKS_PER_SECOND: f64 = 100.0;
@@ -191,7 +193,7 @@ fn process_age() -> Option<Duration> {
     Duration::try_from_secs_f64(uptime - started / TICKS_PER_SECOND).ok()
 }
 
-/// The upgrade tests once more, as a program of the next cluster version.
+/// Runs the upgrade tests again as the next cluster version.
 fn next_version(programs: &[TestProgram]) -> Result {
     let upgrade = programs.iter().find(|program| program.name == "upgrade").context("no upgrade tests")?;
     exec::run(upgrade.command().env("PONTOON_NEXT_VERSION", "1")).map(drop)
@@ -205,7 +207,7 @@ fn cover() -> Result {
     Ok(())
 }
 
-/// A slice of `cargo sim`. The full tier adds seeds, a planted fault for each invariant, and the mutants.
+/// Runs a slice of `cargo sim`. The full tier adds seeds, an injected violation of each invariant, and the mutants.
 fn simulate(full: bool) -> Result {
     let mut command = Command::new(exec::own_program()?.with_file_name("sim"));
     command.args(["--storm", "6", "--twice", "1"]);

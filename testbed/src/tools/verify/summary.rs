@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::scenarios::Ended;
+use crate::scenarios::ScenarioResult;
 use crate::support::outcome::{Result, Stop};
 
 /// One line of the summary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Item {
     pub name: String,
-    /// `None` passed.
+    /// The reason for a failure or skip; `None` if it passed.
     pub fault: Option<String>,
     pub skipped: bool,
-    /// Why a first run did not count.
+    /// The reason why a first run was discarded.
     #[serde(default)]
     pub repeated: Option<String>,
     pub seconds: f64,
@@ -36,14 +36,16 @@ impl Item {
     }
 }
 
-/// The results of scenarios as summary lines.
-pub fn items(ended: &[Ended]) -> Vec<Item> {
-    let item =
-        |one: &Ended| Item { repeated: one.repeated.clone(), ..Item::new(one.name, &one.result, one.took) };
+/// Converts the results of scenarios to summary lines.
+pub fn items(ended: &[ScenarioResult]) -> Vec<Item> {
+    let item = |one: &ScenarioResult| Item {
+        repeated: one.repeated.clone(),
+        ..Item::new(one.name, &one.result, one.took)
+    };
     ended.iter().map(item).collect()
 }
 
-/// Prints what was skipped and what failed, then the one line of figures; true when nothing failed.
+/// Prints the skipped and failed items, then the totals. Returns true if nothing failed.
 pub fn summarise(items: &[Item]) -> bool {
     summarise_after(items, items.iter().map(|item| item.seconds).sum())
 }

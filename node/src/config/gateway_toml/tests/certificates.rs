@@ -1,4 +1,4 @@
-//! Certificates, keys and authorities: what fits together, and what is said of what does not.
+//! Tests for certificates, keys and CAs: valid combinations, and the diagnostics for invalid ones.
 
 use crypto::Secret;
 use ipsec::policy::IdKind;
@@ -8,14 +8,14 @@ use crate::config::Report;
 
 #[allow(dead_code, reason = "each crate uses a part of it")]
 #[path = "../../../../../testbed/src/support/ca.rs"]
-pub mod authority;
+pub mod ca;
 
-use authority::{Authority, Key};
+use ca::{Ca, Key};
 
 /// 2026-06-01.
 const NOW_S: i64 = 1_780_272_000;
 
-/// The example of CONTRACT, as far as it is about certificates.
+/// The certificate-related part of the example in docs/configuration.md.
 const STAFF: &str = r#"version = 1
 [pools.staff]
 addresses = "10.99.0.0/16"
@@ -34,7 +34,7 @@ pub fn source(toml: &str, files: &[(&str, &str)]) -> GatewaySource {
     GatewaySource { toml: toml.to_owned(), files: files.collect() }
 }
 
-pub fn told(source: &GatewaySource) -> Vec<String> {
+pub fn diagnose(source: &GatewaySource) -> Vec<String> {
     let (_, diagnostics) = examine_at(source, 1, Some(NOW_S));
     let report = Report::new("gateway.toml", source.toml.as_str(), diagnostics);
     let line = |diagnostic| {
@@ -45,29 +45,29 @@ pub fn told(source: &GatewaySource) -> Vec<String> {
 }
 
 #[test]
-fn a_gateway_and_its_clients_by_certificate() {
-    let root = Authority::root("corp");
+fn certificate_authentication_compiles() {
+    let root = Ca::root("corp");
     let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let files = [("corp-ca.pem", &*root.certificate), ("gw.pem", &own.certificate), ("gw.key", &own.key)];
     let staff = source(STAFF, &files);
-    assert_eq!(told(&staff), Vec::<String>::new());
+    assert_eq!(diagnose(&staff), Vec::<String>::new());
     let connection = compile(&staff, 1).unwrap().connections.remove(0);
     let (Auth::Certificate(credential), Auth::Certificate(authorities)) =
         (connection.local_auth, connection.remote_auth)
     else {
-        panic!("certificates on both sides")
+        panic!("expected certificates on both sides")
     };
     assert_eq!((credential.chain.len(), authorities.certificates().len()), (1, 1));
 
-    // The subject as a whole is an identity of its own.
+    // The full subject is also a valid identity.
     let by_subject = source(&STAFF.replace("gw.example.org", "O=Example, CN=gateway"), &files);
     let connection = compile(&by_subject, 1).unwrap().connections.remove(0);
     assert_eq!(connection.local_id.kind, IdKind::Dn);
 }
 
 #[test]
-fn what_does_not_fit_is_told_where_it_is_named() {
-    let root = Authority::root("corp");
+fn certificate_errors_are_reported_at_reference() {
+    let root = Ca::root("corp");
     let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let other = root.issue("other", &["other.example.org"], Key::P256);
     let dated = |from: i32, until: i32| {
@@ -79,15 +79,16 @@ fn what_does_not_fit_is_told_where_it_is_named() {
     let (old, soon, early) = (dated(2020, 2025), dated(2020, 2026), dated(2027, 2030));
     let ca = root.certificate.as_str();
     for (ca, cert, key, expected) in [
-        ("", &*own.certificate, &*own.key, "5:8 file: no certificates can be read in it (PEM)"),
-        (ca, "", &own.key, "7:57 file: no certificate can be read in it (PEM)"),
+        ("", &*own.certificate, &*own.key, "5:8 file: the file contains no readable PEM certificates"),
+        (ca, "", &own.key, "7:57 file: the file contains no readable PEM certificate"),
         (ca, &own.certificate, "", "7:73 file: there is no private key in it (PEM)"),
-        (ca, &own.certificate, &other.key, "7:73 file: it is not the key of \"gw.pem\""),
+        (ca, &own.certificate, &other.key, "7:73 file: the key does not match \"gw.pem\""),
         (
             ca,
             &other.certificate,
             &other.key,
-            "7:57 conflict: the certificate does not name \"gw.example.org\", so no client would believe it",
+            "7:57 conflict: the certificate does not contain the identity \"gw.example.org\", so \
+             clients would reject it",
         ),
         (
             ca,
@@ -105,13 +106,13 @@ fn what_does_not_fit_is_told_where_it_is_named() {
             ca,
             &early.certificate,
             &early.key,
-            "7:57 expired: the certificate of O=Example, CN=gateway is valid from 2027-01-01 on only",
+            "7:57 expired: the certificate of O=Example, CN=gateway is not valid before 2027-01-01",
         ),
     ] {
         let source = source(STAFF, &[("corp-ca.pem", ca), ("gw.pem", cert), ("gw.key", key)]);
-        let told = told(&source);
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:?}");
-        // Another day is no reason for a node to understand the configuration otherwise.
+        let messages = diagnose(&source);
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
+        // The policy that a node derives must not depend on the date.
         if expected.contains("expire") {
             assert!(compile(&source, 1).is_ok(), "{expected}");
         }
@@ -121,24 +122,24 @@ fn what_does_not_fit_is_told_where_it_is_named() {
         (
             "[authorities.corp]\nfile = \"corp-ca.pem\"\n",
             "",
-            "6:22 reference: there is no authority that the certificates could come from",
+            "6:22 reference: no CA is configured to verify peer certificates",
         ),
         (
             "remote = { id = \"*\", auth = \"cert\" }",
             "remote = { id = \"*\", auth = \"cert\", authority = \"crop\" }",
-            "8:49 reference: there is no [authorities.crop]",
+            "8:49 reference: [authorities.crop] is not defined",
         ),
         ("cert = \"gw.pem\", ", "", "7:1 missing: connections.staff.local has no cert"),
-        ("\"gw.key\"", "\"gone.key\"", "7:73 file: the file \"gone.key\" did not come along"),
+        ("\"gw.key\"", "\"gone.key\"", "7:73 file: the file \"gone.key\" was not supplied"),
     ] {
-        let told = told(&source(&STAFF.replace(from, to), &files));
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:?}");
+        let messages = diagnose(&source(&STAFF.replace(from, to), &files));
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
     }
 }
 
 #[test]
-fn revocation_lists_come_from_files_and_addresses() {
-    let (root, other) = (Authority::root("corp"), Authority::root("other"));
+fn crls_come_from_files_and_urls() {
+    let (root, other) = (Ca::root("corp"), Ca::root("other"));
     let own = root.issue("gateway", &["gw.example.org"], Key::P256);
     let now_s = NOW_S as u64;
     let with = |crl: &str, revocation: &str| {
@@ -163,9 +164,9 @@ fn revocation_lists_come_from_files_and_addresses() {
         (format!("crl = [\"corp.crl\", \"{URL}\", \"{URL}?2\"]"), 1, 2),
     ] {
         let source = with(&crl, ", revocation = \"ifuri\"");
-        assert_eq!(told(&source), Vec::<String>::new());
+        assert_eq!(diagnose(&source), Vec::<String>::new());
         let gateway = compile(&source, 1).unwrap();
-        let [crl_source] = &gateway.crl_sources[..] else { panic!("one authority has lists") };
+        let [crl_source] = &gateway.crl_sources[..] else { panic!("expected exactly one CA with CRLs") };
         assert_eq!((crl_source.authority.as_str(), crl_source.urls.len()), ("corp", urls));
         let issuer = crypto::certificate::IssuerId::of(&crl_source.certificates[0]);
         let listed: usize = gateway.revocations.lists_of(issuer).iter().map(|list| list.len()).sum();
@@ -174,22 +175,22 @@ fn revocation_lists_come_from_files_and_addresses() {
     for (crl, revocation, expected) in [
         ("crl = \"other.crl\"", "", "6:7 file: it is the list of another authority"),
         ("crl = \"gw.key\"", "", "6:7 file: no revocation list can be read in it (PEM or DER)"),
-        ("crl = \"old.crl\"", "", "6:7 expired: the revocation list ended on 2026-05-31"),
-        ("crl = \"gone.crl\"", "", "6:7 file: the file \"gone.crl\" did not come along"),
+        ("crl = \"old.crl\"", "", "6:7 expired: the CRL expired on 2026-05-31"),
+        ("crl = \"gone.crl\"", "", "6:7 file: the file \"gone.crl\" was not supplied"),
         ("crl = [\"corp.crl\", \"https://a/b\"]", "", "6:20 value: \"https://a/b\" cannot be fetched"),
         (
             "",
             ", revocation = \"strict\"",
-            "9:50 missing: nothing says who is revoked: [authorities.corp] has no crl",
+            "9:50 missing: revocation cannot be checked: [authorities.corp] has no crl",
         ),
         (
             "",
             ", revocation = \"ifuri\"",
-            "9:50 missing: nothing says who is revoked: [authorities.corp] has no crl",
+            "9:50 missing: revocation cannot be checked: [authorities.corp] has no crl",
         ),
-        ("", ", revocation = \"lax\"", "9:50 value: \"lax\" is no value for revocation"),
+        ("", ", revocation = \"lax\"", "9:50 value: \"lax\" is not a valid value for revocation"),
     ] {
-        let told = told(&with(crl, revocation));
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:?}");
+        let messages = diagnose(&with(crl, revocation));
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
     }
 }

@@ -1,12 +1,12 @@
-//! Users with passwords: the configuration that clients out of the box want, and what is wrong with one.
+//! Tests for password users, the setup that built-in clients expect, and its diagnostics.
 
 use crypto::mschapv2::PasswordHash;
 
 use super::super::*;
-use super::certificates::authority::{Authority, Key};
-use super::certificates::{source, told};
+use super::certificates::ca::{Ca, Key};
+use super::certificates::{diagnose, source};
 
-/// The example of CONTRACT: the gateway by certificate, its clients by password.
+/// The gateway authenticates by certificate and its clients by password, as in docs/configuration.md.
 const STAFF: &str = r#"version = 1
 [pools.staff]
 addresses = "10.99.0.0/16"
@@ -22,7 +22,7 @@ eap  = { file = "alice.pw" }
 "#;
 
 fn staff(toml: &str) -> GatewaySource {
-    let own = Authority::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
+    let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
     let long = "x".repeat(257);
     let files = [
         ("gw.pem", &*own.certificate),
@@ -36,63 +36,64 @@ fn staff(toml: &str) -> GatewaySource {
 }
 
 #[test]
-fn users_with_passwords() {
+fn password_users_compile() {
     let staff = staff(STAFF);
-    assert_eq!(told(&staff), Vec::<String>::new());
+    assert_eq!(diagnose(&staff), Vec::<String>::new());
     let gateway = compile(&staff, 1).unwrap();
     assert!(matches!(gateway.connections[0].remote_auth, Auth::Eap));
-    // The line end of the file is no part of the password.
+    // The file's trailing newline is not part of the password.
     assert_eq!(gateway.password(&Identity::parse("alice")), Some(&PasswordHash::of("wonderland")));
     assert_eq!(gateway.password(&Identity::parse("bob")), None);
-    assert!(gateway.secrets.is_empty(), "a password is no pre-shared key");
+    assert!(gateway.secrets.is_empty(), "a password is not a pre-shared key");
 }
 
-/// One table may have both, for a peer that comes in either way.
+/// One table may hold both, for a peer that uses either method.
 #[test]
-fn a_password_beside_a_key() {
+fn section_can_hold_password_and_psk() {
     let both = staff(&STAFF.replace("eap  =", "psk  = { file = \"branch1.psk\" }\neap  ="));
-    assert_eq!(told(&both), Vec::<String>::new());
+    assert_eq!(diagnose(&both), Vec::<String>::new());
     let gateway = compile(&both, 1).unwrap();
     let alice = Identity::parse("alice");
     assert!(gateway.psk(&alice).is_some() && gateway.password(&alice).is_some());
 }
 
 #[test]
-fn what_is_wrong_with_a_password_is_told() {
+fn password_errors_are_reported() {
     for (from, to, expected) in [
         (
             "auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\"",
             "auth = \"psk\"",
-            "5:1 conflict: who asks for passwords must show a certificate first: anybody with the key could ask",
+            "5:1 conflict: passwords require a gateway certificate: any holder of the pre-shared key \
+             could pose as the gateway",
         ),
         (
             "auth = \"cert\", cert",
             "auth = \"eap-mschapv2\", cert",
-            "5:42 value: \"eap-mschapv2\" is no value for auth",
+            "5:42 value: \"eap-mschapv2\" is not a valid value for auth",
         ),
         (
             "auth = \"eap-mschapv2\"",
             "auth = \"eap-mschapv2\", authority = \"x\"",
-            "6:45 conflict: authority goes with auth = \"cert\" or \"eap-tls\"",
+            "6:45 conflict: authority requires auth = \"cert\" or \"eap-tls\"",
         ),
-        ("[\"alice\"]", "[\"CORP\\\\alice\"]", "11:9 value: \"CORP\\\\alice\" is no name of a user"),
-        ("[\"alice\"]", "[\"alice liddell\"]", "11:9 value: \"alice liddell\" is no name of a user"),
+        ("[\"alice\"]", "[\"CORP\\\\alice\"]", "11:9 value: \"CORP\\\\alice\" is not a valid user name"),
+        ("[\"alice\"]", "[\"alice liddell\"]", "11:9 value: \"alice liddell\" is not a valid user name"),
         ("alice.pw", "empty.pw", "12:17 secret: the secret is empty"),
         ("alice.pw", "long.pw", "12:17 secret: the password has more than 256 characters"),
-        ("alice.pw", "gone.pw", "12:17 file: the file \"gone.pw\" did not come along"),
+        ("alice.pw", "gone.pw", "12:17 file: the file \"gone.pw\" was not supplied"),
         (
             "eap  = { file = \"alice.pw\" }",
             "eap  = \"wonderland\"",
-            "12:1 secret: a secret stands in the file itself",
+            "12:1 secret: the secret is stored inline",
         ),
         ("eap  =", "pas  =", "10:10 missing: secrets.alice has no psk"),
         (
             "id = \"*\"",
             "id = \"*@example.org\"",
-            "4:14 reference: no password fits a user of connection \"staff\"",
+            "4:14 reference: no password matches the users of connection \"staff\"",
         ),
     ] {
-        let told = told(&staff(&STAFF.replace(from, to)));
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:?}");
+        let messages = diagnose(&staff(&STAFF.replace(from, to)));
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
     }
 }

@@ -1,8 +1,8 @@
-//! Users of a company's RADIUS servers, and what is wrong with a configuration that wants them.
+//! Tests for RADIUS authentication settings and their diagnostics.
 
 use super::super::*;
-use super::certificates::authority::{Authority, Key};
-use super::certificates::{source, told};
+use super::certificates::ca::{Ca, Key};
+use super::certificates::{diagnose, source};
 
 const STAFF: &str = r#"version = 1
 [pools.staff]
@@ -22,7 +22,7 @@ local_ts = ["10.10.0.0/24"]
 "#;
 
 fn staff(toml: &str) -> GatewaySource {
-    let own = Authority::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
+    let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
     let files = [
         ("gw.pem", &*own.certificate),
         ("gw.key", &own.key),
@@ -33,11 +33,13 @@ fn staff(toml: &str) -> GatewaySource {
 }
 
 #[test]
-fn users_of_radius_servers() {
+fn radius_section_compiles() {
     let staff = staff(STAFF);
-    assert_eq!(told(&staff), Vec::<String>::new());
+    assert_eq!(diagnose(&staff), Vec::<String>::new());
     let gateway = compile(&staff, 1).unwrap();
-    let Auth::Radius(radius) = &gateway.connections[0].remote_auth else { panic!("another method") };
+    let Auth::Radius(radius) = &gateway.connections[0].remote_auth else {
+        panic!("expected RADIUS authentication")
+    };
     assert_eq!(Some(radius), gateway.radius("corp"));
     let servers: Vec<String> = radius.servers.iter().map(ToString::to_string).collect();
     assert_eq!(servers, ["10.10.0.5:1645", "10.10.0.6:1812", "[2001:db8::5]:1812"]);
@@ -46,11 +48,11 @@ fn users_of_radius_servers() {
 }
 
 #[test]
-fn what_is_wrong_with_radius_is_told() {
+fn radius_errors_are_reported() {
     let second =
         "[radius.lab]\nservers = \"10.10.0.7\"\nsecret = { file = \"corp.secret\" }\n[connections.staff]";
     for (from, to, expected) in [
-        ("[radius.corp]", "[radius.corp]\nserver = 1", "5:1 unknown-key: no key server in radius.corp"),
+        ("[radius.corp]", "[radius.corp]\nserver = 1", "5:1 unknown-key: unknown key server in radius.corp"),
         (
             "servers = [\"10.10.0.5:1645\", ",
             "servers = [\"radius.example.org\", ",
@@ -58,36 +60,41 @@ fn what_is_wrong_with_radius_is_told() {
         ),
         (":1645", ":65535", "5:12 value: \"10.10.0.5:65535\" is not an address with a port"),
         ("secret  = { file = \"corp.secret\" }\n", "", "4:9 missing: radius.corp has no secret"),
-        ("corp.secret", "gone.secret", "6:20 file: the file \"gone.secret\" did not come along"),
+        ("corp.secret", "gone.secret", "6:20 file: the file \"gone.secret\" was not supplied"),
         (
             "corp.secret",
             "short.secret",
-            "6:20 secret: the secret is short: who records an answer can guess it",
+            "6:20 secret: the secret is short: it can be guessed offline from a recorded response",
         ),
         (
             "{ file = \"corp.secret\" }",
             "\"a secret of some length\"",
-            "6:1 secret: a secret stands in the file itself",
+            "6:1 secret: the secret is stored inline",
         ),
-        ("\"2s\"", "\"1m\"", "7:11 value: no client waits so long, and no server answers so fast"),
-        ("= true", "= \"yes\"", "8:14 value: true or false is needed here, this is a text"),
-        ("[connections.staff]", second, "15:22 reference: several servers could be meant"),
-        ("\"eap-radius\"", "\"eap-radius\", radius = \"crop\"", "12:52 reference: there is no [radius.crop]"),
+        ("\"2s\"", "\"1m\"", "7:11 value: timeout is out of range"),
+        ("= true", "= \"yes\"", "8:14 value: expected a boolean, found a string"),
+        ("[connections.staff]", second, "15:22 reference: several RADIUS sections are defined; select one"),
+        (
+            "\"eap-radius\"",
+            "\"eap-radius\", radius = \"crop\"",
+            "12:52 reference: [radius.crop] is not defined",
+        ),
         (
             "\"eap-radius\"",
             "\"eap-mschapv2\", radius = \"corp\"",
-            "12:45 conflict: radius goes with auth = \"eap-radius\"",
+            "12:45 conflict: radius requires auth = \"eap-radius\"",
         ),
         (
             "auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\"",
             "auth = \"psk\"",
-            "11:1 conflict: who asks for passwords must show a certificate first: anybody with the key could ask",
+            "11:1 conflict: passwords require a gateway certificate: any holder of the pre-shared key \
+             could pose as the gateway",
         ),
     ] {
-        let told = told(&staff(&STAFF.replace(from, to)));
-        assert!(told.contains(&expected.to_owned()), "{expected}: {told:?}");
+        let messages = diagnose(&staff(&STAFF.replace(from, to)));
+        assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:?}");
     }
     let none = STAFF.replace("[radius.corp]", "[pools.other]");
-    let expected = "12:22 reference: there is no server that could be asked".to_owned();
-    assert!(told(&staff(&none)).contains(&expected));
+    let expected = "12:22 reference: no RADIUS server is configured".to_owned();
+    assert!(diagnose(&staff(&none)).contains(&expected));
 }

@@ -7,7 +7,7 @@ use ipsec::policy::{Gateway, Identity};
 use ipsec::types::Millis;
 
 use crate::config::EXPIRY_WARNING_S;
-use crate::crl::health::time;
+use crate::crl::health::format_time;
 use crate::observe::{HealthCode, Observe};
 
 /// Checks the gateway's own certificate chains and the CAs that connections trust.
@@ -15,7 +15,7 @@ pub(super) fn check(observe: &Observe, gateway: &Gateway, now: Millis) {
     let now_s = i64::try_from(now.0 / 1_000).unwrap_or(i64::MAX);
     let connections = gateway.connections.iter();
     let own = connections.clone().filter_map(|it| it.credential()).flat_map(|it| &it.chain);
-    let trusted = connections.filter_map(|it| it.remote_auth.authorities()).flat_map(|it| it.certificates());
+    let trusted = connections.filter_map(|it| it.remote_auth.trust_store()).flat_map(|it| it.certificates());
     let (own, trusted) = (Findings::of(own, now_s), Findings::of(trusted, now_s));
     for (code, findings) in [
         (HealthCode::CertificateExpired, own.invalid),
@@ -51,7 +51,7 @@ impl Findings {
             list.insert(format!(
                 "the certificate of {} {verb} {}",
                 Identity::subject_of(certificate),
-                time(date)
+                format_time(date)
             ));
         }
         findings
@@ -61,11 +61,11 @@ impl Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::authority::Authority;
+    use crate::config::ca::Ca;
 
     #[test]
     fn validity_boundaries() {
-        let certificates = Certificate::from_pem(Authority::root("corp").certificate.as_bytes()).unwrap();
+        let certificates = Certificate::from_pem(Ca::root("corp").certificate.as_bytes()).unwrap();
         let (from, until) = certificates[0].valid;
         for (now_s, expected) in [
             (from - 1, (1, 0)),

@@ -13,7 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// With less free space than this, the next log file or snapshot is unlikely to fit.
 const FREE_BYTES_MIN: u64 = 1 << 20;
 
-/// Runs until dropped. It is apart from the other checks because `statvfs` can block on a failing disk.
+/// Runs until dropped. It is separate from the other checks because `statvfs` can block on a failing disk.
 pub(super) async fn watch(observe: Observe, data_dir: PathBuf) {
     loop {
         let path = data_dir.clone();

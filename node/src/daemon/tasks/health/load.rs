@@ -13,7 +13,7 @@ const QUEUE_DROPS_HOLD: Duration = Duration::from_secs(60);
 const ACTOR_RESTART_HOLD: Duration = Duration::from_secs(600);
 const RADIUS_REJECTION_HOLD: Duration = Duration::from_secs(600);
 
-/// Fewer half-open IKE SAs are no flood, however few segments this node owns.
+/// Minimum number of half-open IKE SAs that counts as a flood, however few segments this node owns.
 const FLOOD_MIN: i64 = 64;
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// `revision` is that of the configuration in force.
+    /// Updates the health codes. `revision` is the configuration revision in force.
     pub(super) fn check(&mut self, observe: &Observe, revision: u64, now: Instant) {
         let metrics = observe.metrics();
         let mut overflowed = Vec::new();
@@ -65,7 +65,7 @@ impl Load {
     }
 }
 
-/// When a counter last grew.
+/// A counter's value and the time of its last increase.
 #[derive(Default)]
 struct Growth {
     count: u64,

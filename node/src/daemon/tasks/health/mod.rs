@@ -1,4 +1,4 @@
-//! Looks at everything twice a second: figures for the metrics, and what is not as it should be, here and in the cluster.
+//! The health task: twice a second, updates the metrics and checks the health of this node and the cluster.
 
 mod certificates;
 mod disk;
@@ -15,45 +15,45 @@ use ipsec::record::Phase;
 use ipsec::types::Segment;
 use raft::metrics::Histogram;
 use raft::state::{NodeId, State};
-use raft::transport::{Refused, TlsLinks};
+use raft::transport::{LinkRefusal, TlsLinks};
 use raft::{Cluster, RaftStatus, Role};
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::replication::ReplicationMonitor;
-use crate::cluster::rpc::Asks;
+use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::{Figures, Wanted};
-use crate::cluster::time::Calendar;
+use crate::cluster::time::ClusterClock;
 use crate::config::active::CurrentGateway;
 use crate::control::radius_restrictions;
 use crate::daemon::commands::leave;
 use crate::daemon::commands::status::Overview;
-use crate::datapath::{Handle, Seen};
+use crate::datapath::{CounterSnapshot, DatapathHandle};
 use crate::observe::{Event, HealthCode, Metrics, Observe, Queue};
-use crate::segment::supervisor::Routes;
+use crate::segment::supervisor::Mailboxes;
 use crate::segment::view::sas_of;
 
-const EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A connection that is to be up always may take so many looks to come back.
-const DOWN_LOOKS: u32 = 6;
+/// Number of checks for which an always-on connection may be down before it is reported.
+const DOWN_CHECKS_MAX: u32 = 6;
 
-/// How often the digests of the nodes are compared, in looks: each reads the whole state.
+/// Number of checks between comparisons of the nodes' digests. Each digest reads the whole state.
 const DIGEST_EVERY: u32 = 20;
 
-/// A flush slower than this, at the 99th percentile, makes commits and so IKE replies slow.
+/// A flush slower than this at the 99th percentile delays commits, and therefore IKE replies.
 const SLOW_FLUSH: Duration = Duration::from_millis(30);
 
 /// The handles that the health task reads.
 #[derive(Debug)]
 pub struct HealthContext {
     pub member: MemberWatch,
-    pub worker: Handle,
+    pub worker: DatapathHandle,
     pub links: TlsLinks,
-    pub asks: Asks,
+    pub asks: Rpc,
     pub gateway: CurrentGateway,
     pub replication: ReplicationMonitor,
-    pub routes: Routes,
-    pub calendar: Calendar,
+    pub routes: Mailboxes,
+    pub calendar: ClusterClock,
     pub observe: Observe,
 }
 
@@ -64,24 +64,24 @@ pub async fn run(context: HealthContext, data_dir: PathBuf) {
 
 async fn watch(context: &HealthContext) {
     let mut load = load::Load::default();
-    let mut every = tokio::time::interval(EVERY);
-    let mut workers: Vec<Seen> = Vec::new();
-    let mut watched = Watched::default();
-    let mut refused = [0; Refused::ALL.len()];
+    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+    let mut workers: Vec<CounterSnapshot> = Vec::new();
+    let mut checker = HealthChecker::default();
+    let mut refused = [0; LinkRefusal::ALL.len()];
     loop {
-        every.tick().await;
+        ticker.tick().await;
         let metrics = context.observe.metrics();
         let waits_before = metrics.esp_block_waits.get();
-        for (place, counters) in context.worker.counters().enumerate() {
-            if place == workers.len() {
-                workers.push(Seen::default());
+        for (index, counters) in context.worker.counters().enumerate() {
+            if index == workers.len() {
+                workers.push(CounterSnapshot::default());
             }
-            counters.export(metrics, &mut workers[place]);
+            counters.export(metrics, &mut workers[index]);
         }
-        for (reason, told) in Refused::ALL.into_iter().zip(&mut refused) {
+        for (reason, reported) in LinkRefusal::ALL.into_iter().zip(&mut refused) {
             let count = context.links.counters().refused(reason);
-            metrics.link_refused(reason.label(), count - *told);
-            *told = count;
+            metrics.link_refused(reason.label(), count - *reported);
+            *reported = count;
         }
         let waits = metrics.esp_block_waits.get() - waits_before;
         let observe = &context.observe;
@@ -89,40 +89,40 @@ async fn watch(context: &HealthContext) {
             format!("{waits} packets waited for sequence numbers")
         });
         load.check(observe, context.gateway.load().revision, Instant::now());
-        let mailboxes = Segment::all().filter_map(|segment| context.routes.to(segment));
+        let mailboxes = Segment::all().filter_map(|segment| context.routes.get(segment));
         metrics.queue_length(Queue::Ike, mailboxes.map(|mailbox| mailbox.len()).sum());
         match context.member.get() {
-            Some(cluster) => watched.look(context, &cluster).await,
-            None => observe.raise(HealthCode::NotMember, "this node belongs to no cluster"),
+            Some(cluster) => checker.check(context, &cluster).await,
+            None => observe.raise(HealthCode::NotMember, "this node is not a member of a cluster"),
         }
     }
 }
 
-/// What was seen at the last look.
+/// The state carried from one check to the next.
 #[derive(Default)]
-struct Watched {
+struct HealthChecker {
     leader: Option<(NodeId, u64)>,
     commits: BTreeMap<Duration, u64>,
     flushes: BTreeMap<Duration, u64>,
-    looks: u32,
-    /// The members, and whether each answered.
+    checks: u32,
+    /// Each member's name, and whether it responded.
     nodes: BTreeMap<NodeId, (String, bool)>,
-    /// Connections that should be up, and for how many looks they were not.
+    /// Connections that should be up, with the number of consecutive checks that found them down.
     down: BTreeMap<String, u32>,
 }
 
-impl Watched {
-    async fn look(&mut self, context: &HealthContext, cluster: &Cluster) {
-        let digest = self.looks.is_multiple_of(DIGEST_EVERY);
-        self.looks = self.looks.wrapping_add(1);
+impl HealthChecker {
+    async fn check(&mut self, context: &HealthContext, cluster: &Cluster) {
+        let digest = self.checks.is_multiple_of(DIGEST_EVERY);
+        self.checks = self.checks.wrapping_add(1);
         let HealthContext { asks, gateway, replication, .. } = context;
         let wanted = Wanted { digest, ..Wanted::default() };
         let overview = Overview::gather(cluster, asks, gateway, replication, &wanted).await;
-        self.others(context, &overview, digest);
+        self.check_peers(context, &overview, digest);
         let raft = cluster.status();
-        self.figures(context.observe.metrics(), cluster, &raft);
-        health(context, cluster, &raft);
-        self.tunnels(context, &cluster.state());
+        self.update_metrics(context.observe.metrics(), cluster, &raft);
+        node_health(context, cluster, &raft);
+        self.check_tunnels(context, &cluster.state());
         let leader = raft.leader.map(|leader| (leader, raft.term));
         if leader != self.leader {
             self.leader = leader;
@@ -132,7 +132,7 @@ impl Watched {
         }
     }
 
-    fn others(&mut self, context: &HealthContext, overview: &Overview, digest: bool) {
+    fn check_peers(&mut self, context: &HealthContext, overview: &Overview, digest: bool) {
         let observe = &context.observe;
         observe.metrics().quorum_spare_nodes.set(i64::from(overview.quorum().spare));
         cluster_health(observe, overview);
@@ -153,26 +153,26 @@ impl Watched {
             .map(|member| (member.id, (member.name.clone(), overview.is_up(member.id))))
             .collect();
         let before = std::mem::replace(&mut self.nodes, now);
-        tell_changes(observe, &before, &self.nodes);
+        emit_member_changes(observe, &before, &self.nodes);
     }
 
-    /// What we keep up by ourselves, whichever node does it.
-    fn tunnels(&mut self, context: &HealthContext, state: &State) {
+    /// Checks the connections that the cluster keeps up, whichever node initiates them.
+    fn check_tunnels(&mut self, context: &HealthContext, state: &State) {
         let gateway = context.gateway.load();
         let always = gateway.connections.iter().filter(|connection| connection.start == Start::Always);
         let is_up = |connection: &Connection| {
-            let Ok((_, peer)) = connection.callee() else { return true };
+            let Ok((_, peer)) = connection.initiation_target() else { return true };
             sas_of(state, &connection.name, peer.as_ref()).any(|sa| sa.phase == Phase::Established)
         };
         let before = std::mem::take(&mut self.down);
         for connection in always.filter(|connection| !is_up(connection)) {
-            let looks = before.get(&connection.name).map_or(1, |looks| looks.saturating_add(1));
-            self.down.insert(connection.name.clone(), looks);
+            let checks = before.get(&connection.name).map_or(1, |checks| checks.saturating_add(1));
+            self.down.insert(connection.name.clone(), checks);
         }
         let long: Vec<&str> = self
             .down
             .iter()
-            .filter(|(_, looks)| **looks > DOWN_LOOKS)
+            .filter(|(_, checks)| **checks > DOWN_CHECKS_MAX)
             .map(|(name, _)| name.as_str())
             .collect();
         context.observe.check(HealthCode::TunnelDown, !long.is_empty(), || {
@@ -180,7 +180,7 @@ impl Watched {
         });
     }
 
-    fn figures(&mut self, metrics: &Metrics, cluster: &Cluster, raft: &RaftStatus) {
+    fn update_metrics(&mut self, metrics: &Metrics, cluster: &Cluster, raft: &RaftStatus) {
         let state = cluster.state();
         metrics.raft_is_leader.set(i64::from(raft.role == Role::Leader));
         metrics.raft_term.set(as_gauge(raft.term));
@@ -189,12 +189,12 @@ impl Watched {
         metrics.ike_sas.set(as_gauge(owned.ike));
         metrics.child_sas.set(as_gauge(owned.children));
         let timings = cluster.timings();
-        grown(&mut self.commits, &timings.commit, |time| metrics.commit_took(time));
-        grown(&mut self.flushes, &timings.fsync, |time| metrics.fsync_took(time));
+        report_new_samples(&mut self.commits, &timings.commit, |time| metrics.record_commit_time(time));
+        report_new_samples(&mut self.flushes, &timings.fsync, |time| metrics.record_fsync_time(time));
     }
 }
 
-/// What can be wrong between nodes.
+/// Checks the health conditions that involve several nodes.
 fn cluster_health(observe: &Observe, overview: &Overview) {
     replication::check_health(observe, overview);
     let down: Vec<&str> = overview
@@ -204,32 +204,32 @@ fn cluster_health(observe: &Observe, overview: &Overview) {
         .filter(|member| !overview.is_up(member.id))
         .map(|member| member.name.as_str())
         .collect();
-    observe.check(HealthCode::NodeDown, !down.is_empty(), || format!("no answer from {}", down.join(", ")));
+    observe.check(HealthCode::NodeDown, !down.is_empty(), || format!("no response from {}", down.join(", ")));
     let versions: BTreeSet<&str> =
         overview.state.members().iter().map(|member| member.software.as_str()).collect();
     observe.check(HealthCode::MixedVersions, versions.len() > 1, || {
         format!("the nodes run {}", versions.iter().copied().collect::<Vec<_>>().join(", "))
     });
     let in_force = overview.state.cluster().map_or(0, |cluster| cluster.version);
-    let spoken = overview.state.members().all_speak().unwrap_or(in_force);
-    observe.check(HealthCode::UpgradeDue, spoken > in_force, || {
-        format!("all nodes speak cluster version {spoken}, and {in_force} is in force")
+    let supported = overview.state.members().max_common_version().unwrap_or(in_force);
+    observe.check(HealthCode::UpgradeDue, supported > in_force, || {
+        format!("all nodes support cluster version {supported}, but {in_force} is in force")
     });
 }
 
-/// The nodes whose state is another than ours although it is as far (I10).
+/// Returns the nodes whose state differs from this node's at the same log index (I10).
 fn differing(overview: &Overview) -> Vec<String> {
-    let Some(ours) = overview.figures.get(&overview.raft.node) else { return Vec::new() };
-    let differs = |figures: &Figures| figures.applied == ours.applied && figures.digest != ours.digest;
-    let differing = overview.figures.iter().filter(|(_, figures)| differs(figures));
+    let Some(local) = overview.stats.get(&overview.raft.node) else { return Vec::new() };
+    let differs = |stats: &Figures| stats.applied == local.applied && stats.digest != local.digest;
+    let differing = overview.stats.iter().filter(|(_, stats)| differs(stats));
     differing.filter_map(|(&node, _)| overview.name(node)).collect()
 }
 
-fn health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
+fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     let (observe, state) = (&context.observe, cluster.state());
     observe.clear(HealthCode::NotMember);
     crate::daemon::restore::check_health(observe, cluster);
-    let expelled = leave::is_expelled(cluster, &context.links.peers().borrow());
+    let expelled = leave::is_removed(cluster, &context.links.peers().borrow());
     observe.check(HealthCode::Removed, expelled, || "the cluster has removed this node");
     observe.check(HealthCode::NoLeader, raft.leader.is_none(), || "no leader is known");
     let unconfigured = state.configuration().is_none();
@@ -243,11 +243,11 @@ fn health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     let legacy: Vec<&str> = gateway
         .connections
         .iter()
-        .filter(|connection| connection.takes_legacy())
+        .filter(|connection| connection.accepts_legacy())
         .map(|connection| connection.name.as_str())
         .collect();
     observe.check(HealthCode::LegacySuites, !legacy.is_empty(), || {
-        format!("SHA-1 and groups of 1024 bits are accepted by {}", legacy.join(", "))
+        format!("SHA-1 and 1024-bit groups are accepted by {}", legacy.join(", "))
     });
     let unserved = Segment::all().filter(|&segment| !state.segment(segment).state.is_served()).count();
     observe.check(HealthCode::SegmentsUnowned, unserved > 0, || format!("{unserved} segments have no owner"));
@@ -259,8 +259,8 @@ fn health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     });
 }
 
-/// Who came, who went, who ceased or began to answer. At the first look everybody is news to nobody.
-fn tell_changes(
+/// Emits events for members that were added or removed, or went down or up. The first check emits nothing.
+fn emit_member_changes(
     observe: &Observe,
     before: &BTreeMap<NodeId, (String, bool)>,
     now: &BTreeMap<NodeId, (String, bool)>,
@@ -281,11 +281,15 @@ fn tell_changes(
     }
 }
 
-/// Tells of each duration that was recorded since the last call, to the precision of the histogram's buckets.
-fn grown(seen: &mut BTreeMap<Duration, u64>, histogram: &Histogram, mut tell: impl FnMut(Duration)) {
+/// Reports each duration recorded since the last call, at the precision of the histogram's buckets.
+fn report_new_samples(
+    seen: &mut BTreeMap<Duration, u64>,
+    histogram: &Histogram,
+    mut report: impl FnMut(Duration),
+) {
     for (bound, count) in histogram.counts() {
         let before = seen.insert(bound, count).unwrap_or(0);
-        (before..count).for_each(|_| tell(bound));
+        (before..count).for_each(|_| report(bound));
     }
 }
 
@@ -298,16 +302,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_duration_is_told_once() {
+    fn each_duration_is_reported_once() {
         let histogram = Histogram::default();
         let mut seen = BTreeMap::new();
-        let mut told = 0;
+        let mut reported = 0;
         histogram.record(Duration::from_millis(2));
-        grown(&mut seen, &histogram, |_| told += 1);
+        report_new_samples(&mut seen, &histogram, |_| reported += 1);
         histogram.record(Duration::from_millis(2));
         histogram.record(Duration::from_secs(1));
-        grown(&mut seen, &histogram, |_| told += 1);
-        grown(&mut seen, &histogram, |_| told += 1);
-        assert_eq!(told, 3);
+        report_new_samples(&mut seen, &histogram, |_| reported += 1);
+        report_new_samples(&mut seen, &histogram, |_| reported += 1);
+        assert_eq!(reported, 3);
     }
 }

@@ -5,8 +5,8 @@ use crate::cluster::replication::Lag;
 use crate::daemon::commands::status::Overview;
 use crate::observe::{HealthCode, Observe};
 
-/// Entries that this node may be behind another one before it reports `catching-up`, even within `Timing::lag_max`.
-const BEHIND_MAX: u64 = 1_000;
+/// Entries that this node may lag behind another before it reports `catching-up`, even within `Timing::lag_max`.
+const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// Updates the health codes from one overview.
 pub fn check_health(observe: &Observe, overview: &Overview) {
@@ -18,8 +18,8 @@ fn check_quorum(observe: &Observe, overview: &Overview) {
     let Quorum { voters, up, spare, has_quorum, lagging } = overview.quorum();
     let lags = || overview.lagging.iter().filter(|(node, _)| overview.raft.voters.contains(node));
     let count = || match lagging {
-        0 => format!("{up} of {voters} voters answer"),
-        _ => format!("{up} of {voters} voters answer and {} of them replicate", up - lagging),
+        0 => format!("{up} of {voters} voters respond"),
+        _ => format!("{up} of {voters} voters respond and {} of them replicate", up - lagging),
     };
     // A voter that is only starting or unverified has not failed to store an entry yet.
     let stalled = lags().filter(|(_, lag)| matches!(lag, Lag::Snapshot(_) | Lag::Behind(_))).count() as u32;
@@ -28,9 +28,9 @@ fn check_quorum(observe: &Observe, overview: &Overview) {
     observe.check(HealthCode::NoQuorum, voters > 0 && !can_commit, count);
     // A cluster of one node is a deliberate choice.
     let lone = overview.state.members().len() == 1;
-    observe.check(HealthCode::Lone, lone, || "the cluster has one node: it survives no failure");
+    observe.check(HealthCode::Lone, lone, || "the cluster has one node and tolerates no failure");
     observe.check(HealthCode::NoSpare, can_commit && spare == 0 && !lone, || {
-        format!("{}: the cluster survives no further failure", count())
+        format!("{}: the cluster tolerates no further failure", count())
     });
     observe.check(HealthCode::VoterLagging, lagging > 0, || {
         let name = |node| overview.name(node).unwrap_or_else(|| format!("node {node}"));
@@ -39,10 +39,12 @@ fn check_quorum(observe: &Observe, overview: &Overview) {
 }
 
 fn check_this_node(observe: &Observe, overview: &Overview) {
-    let newest = overview.figures.values().map(|figures| figures.applied).max().unwrap_or(0);
+    let newest = overview.stats.values().map(|stats| stats.applied).max().unwrap_or(0);
     let behind = newest.saturating_sub(overview.state.applied());
     let lag = match overview.lagging.get(&overview.raft.node) {
-        Some(Lag::Unverified | Lag::Starting) | None => (behind > BEHIND_MAX).then_some(Lag::Behind(behind)),
+        Some(Lag::Unverified | Lag::Starting) | None => {
+            (behind > LAG_ENTRIES_MAX).then_some(Lag::Behind(behind))
+        }
         Some(lag) => Some(*lag),
     };
     match lag {

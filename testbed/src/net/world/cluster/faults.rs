@@ -1,40 +1,40 @@
-//! What is done to the nodes of a cluster and to the networks between them, and how it is undone.
+//! Injects and repairs faults in a test cluster's nodes and networks.
 
 use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::{Cluster, Edge, PATIENCE};
+use super::{Cluster, Edge, SETTLE_TIMEOUT};
 use crate::ensure;
-use crate::net::world::disk::{Strain, Trouble};
-use crate::net::world::fabric::{Net, Port, ROUGH};
+use crate::net::world::disk::{DiskFault, DiskFaultGuard};
+use crate::net::world::fabric::{IMPAIRED_NETS, Net, Port};
 use crate::net::world::pontoon::Build;
-use crate::net::world::switch::Way;
+use crate::net::world::switch::Impairment;
 use crate::support::exec;
 use crate::support::outcome::{Context, Result};
 
 impl Cluster {
-    /// SIGKILL, in the middle of whatever it does.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, edge: Edge) -> Result {
-        self.away.insert(edge);
+        self.absent.insert(edge);
         self.nodes[edge.0].kill()
     }
 
-    /// SIGTERM, as a service manager stops it; returns when it has ended.
+    /// Stops a node with SIGTERM, as a service manager does, and waits for it to exit.
     pub fn stop(&mut self, edge: Edge) -> Result {
         self.nodes[edge.0].stop()?;
-        self.away.insert(edge);
+        self.absent.insert(edge);
         Ok(())
     }
 
-    /// Starts a killed node again on the data that it left; does not wait for it.
+    /// Restarts a killed node on its existing data, without waiting for it.
     pub fn restart(&mut self, edge: Edge) -> Result {
         self.nodes[edge.0].restart()?;
-        self.away.remove(&edge);
+        self.absent.remove(&edge);
         Ok(())
     }
 
-    /// Another build of ours is on the machine from now on.
+    /// Selects the build for the node's next start.
     pub fn install(&mut self, edge: Edge, build: Build) {
         self.nodes[edge.0].install(build);
     }
@@ -44,134 +44,136 @@ impl Cluster {
         self.nodes[edge.0].supervise(environment);
     }
 
-    /// Limits what the other nodes send to this one; see `Fabric::throttle`.
+    /// Limits the traffic from the other nodes to this one; see `Fabric::throttle`.
     pub fn throttle(&self, edge: Edge, rate: &str, queue: Duration) -> Result {
         self.fabric.throttle(&on_link(edge), rate, queue)
     }
 
-    /// SIGSTOP: the process hangs, its kernel goes on.
+    /// Suspends a node with SIGSTOP. Its kernel networking keeps running.
     pub fn pause(&mut self, edge: Edge) -> Result {
-        self.away.insert(edge);
+        self.absent.insert(edge);
         self.signal(edge, Signal::STOP)
     }
 
     pub fn resume(&mut self, edge: Edge) -> Result {
         self.signal(edge, Signal::CONT)?;
-        self.away.remove(&edge);
+        self.absent.remove(&edge);
         Ok(())
     }
 
     fn signal(&self, edge: Edge, signal: Signal) -> Result {
-        exec::signal(self.node(edge).pid().context(format!("{edge} does not run"))?, signal)
+        exec::signal(self.node(edge).pid().context(format!("{edge} is not running"))?, signal)
     }
 
-    /// The disk under the log of a node is in trouble until the strain ends.
-    pub fn strain_disk(&self, edge: Edge, trouble: Trouble) -> Result<Strain> {
-        let pid = self.node(edge).pid().context(format!("{edge} does not run"))?;
-        Strain::begin(pid, trouble, &self.path(&format!("{edge}-disk")))
+    /// Injects a fault into the disk under a node's log, until the returned handle ends it.
+    pub fn inject_disk_fault(&self, edge: Edge, fault: DiskFault) -> Result<DiskFaultGuard> {
+        let pid = self.node(edge).pid().context(format!("{edge} is not running"))?;
+        DiskFaultGuard::start(pid, fault, &self.path(&format!("{edge}-disk")))
     }
 
-    /// Waits for a node to end by itself, and badly, as it must when its disk has failed; `restart` brings it back.
-    pub fn wait_end(&mut self, edge: Edge) -> Result {
-        self.away.insert(edge);
-        let status = self.nodes[edge.0].wait_end(PATIENCE)?;
-        ensure!(!status.success(), "{edge} ended with {status}, as if all was well");
+    /// Waits for a node to exit with an error, as it must after a disk failure. `restart` brings it back.
+    pub fn wait_failure_exit(&mut self, edge: Edge) -> Result {
+        self.absent.insert(edge);
+        let status = self.nodes[edge.0].wait_exit(SETTLE_TIMEOUT)?;
+        ensure!(!status.success(), "{edge} exited with {status}, expected a failure");
         Ok(())
     }
 
-    /// Turns the time of day of a node by whole hours against what it really is.
-    pub fn turn_clock(&self, edge: Edge, hours: i32) -> Result {
-        self.node(edge).turn_clock(hours)
+    /// Offsets a node's wall clock from real time by whole hours.
+    pub fn set_clock_offset(&self, edge: Edge, hours: i32) -> Result {
+        self.node(edge).set_clock_offset(hours)
     }
 
-    /// Pulls all cables of a machine: a host that is lost or cut off.
+    /// Takes all links of a machine down, simulating a lost or isolated host.
     pub fn unplug(&mut self, edge: Edge) -> Result {
-        self.away.insert(edge);
-        self.plugged(edge, &Net::ALL, false)
+        self.absent.insert(edge);
+        self.set_links(edge, &Net::ALL, false)
     }
 
     pub fn plug(&mut self, edge: Edge) -> Result {
-        self.plugged(edge, &Net::ALL, true)?;
-        self.away.remove(&edge);
+        self.set_links(edge, &Net::ALL, true)?;
+        self.absent.remove(&edge);
         Ok(())
     }
 
-    /// Pulls or puts in the cables of a machine to some networks. The node stays among the present.
-    pub fn plugged(&self, edge: Edge, nets: &[Net], plugged: bool) -> Result {
-        nets.iter().try_for_each(|&net| self.fabric.plugged(&Port::new(net, &edge.to_string()), plugged))
+    /// Takes a machine's links to some networks up or down. The node still counts as present.
+    pub fn set_links(&self, edge: Edge, nets: &[Net], plugged: bool) -> Result {
+        nets.iter().try_for_each(|&net| self.fabric.set_link(&Port::new(net, &edge.to_string()), plugged))
     }
 
-    /// Separates these nodes from the others on the link network, both ways, until `heal`. The smaller side counts as
-    /// taken away.
+    /// Partitions `island` from the other nodes on the link network, in both directions, until `heal`. The smaller side
+    /// counts as absent.
     pub fn partition(&mut self, island: &[Edge]) -> Result {
         let mainland: Vec<Edge> = self.edges().filter(|edge| !island.contains(edge)).collect();
         let pairs = island.iter().flat_map(|&one| mainland.iter().map(move |&other| (one, other)));
-        let ways: Vec<_> = pairs.flat_map(|(one, other)| [(one, other), (other, one)]).collect();
-        self.sever(&ways, if island.len() < mainland.len() { island } else { &mainland })
+        let paths: Vec<_> = pairs.flat_map(|(one, other)| [(one, other), (other, one)]).collect();
+        self.sever(&paths, if island.len() < mainland.len() { island } else { &mainland })
     }
 
-    /// Nothing of what the first of each pair sends on the link network reaches the second, until `heal`. `lost` count as
-    /// taken away.
-    pub fn sever(&mut self, ways: &[(Edge, Edge)], lost: &[Edge]) -> Result {
-        let ways: Vec<_> = ways.iter().map(|&(from, to)| (on_link(from), on_link(to))).collect();
-        self.fabric.lose(&ways)?;
-        self.away.extend(lost);
+    /// Drops all link traffic from the first node of each pair to the second, until `heal`. Nodes in `lost` count as
+    /// absent.
+    pub fn sever(&mut self, paths: &[(Edge, Edge)], lost: &[Edge]) -> Result {
+        let paths: Vec<_> = paths.iter().map(|&(from, to)| (on_link(from), on_link(to))).collect();
+        self.fabric.cut_paths(&paths)?;
+        self.absent.extend(lost);
         Ok(())
     }
 
-    /// On a rough fabric: no datagram of the other nodes reaches this one, but connections work, until `heal`.
-    pub fn deafen(&mut self, edge: Edge) -> Result {
-        let way = Way { cut_datagrams: true, ..Way::default() };
+    /// Drops all datagrams from other nodes to this one until `heal`; connections still work. Needs an impaired fabric.
+    pub fn drop_datagrams_to(&mut self, edge: Edge) -> Result {
+        let impairment = Impairment { cut_datagrams: true, ..Impairment::default() };
         let others = self.edges().filter(|other| *other != edge);
-        self.fabric.set(&others.map(|other| (on_link(other), on_link(edge), way)).collect::<Vec<_>>())?;
-        self.away.insert(edge);
+        self.fabric.impair_paths(
+            &others.map(|other| (on_link(other), on_link(edge), impairment)).collect::<Vec<_>>(),
+        )?;
+        self.absent.insert(edge);
         Ok(())
     }
 
-    /// On a rough fabric: all ways between nodes, and between them and the client, are like this until `heal`.
-    pub fn roughen(&self, way: Way) -> Result {
-        let mut ways = Vec::new();
-        for net in ROUGH {
+    /// Applies an impairment to all paths among the nodes and the client, until `heal`. Needs an impaired fabric.
+    pub fn impair(&self, impairment: Impairment) -> Result {
+        let mut paths = Vec::new();
+        for net in IMPAIRED_NETS {
             let nodes = self.edges().map(|edge| Port::new(net, &edge.to_string()));
             let client = (net == Net::Outside).then(|| Port::new(net, "client"));
             let ports: Vec<Port> = nodes.chain(client).collect();
             for (from, to) in ports.iter().flat_map(|from| ports.iter().map(move |to| (from, to))) {
                 if from != to {
-                    ways.push((from.clone(), to.clone(), way));
+                    paths.push((from.clone(), to.clone(), impairment));
                 }
             }
         }
-        self.fabric.set(&ways)
+        self.fabric.impair_paths(&paths)
     }
 
-    /// Ends every partition and other loss on the networks.
+    /// Ends all partitions and packet loss.
     pub fn heal(&mut self) -> Result {
         self.fabric.heal()?;
-        self.away = self.edges().filter(|edge| self.node(*edge).pid().is_none()).collect();
+        self.absent = self.edges().filter(|edge| self.node(*edge).pid().is_none()).collect();
         Ok(())
     }
 
-    /// Moves everything away from a node; returns when it is done.
+    /// Drains a node and waits for completion.
     pub fn drain(&self, edge: Edge) -> Result {
-        self.any()?.must(&["drain", &edge.to_string()]).map(drop)
+        self.any()?.cli_ok(&["drain", &edge.to_string()]).map(drop)
     }
 
     pub fn undrain(&self, edge: Edge) -> Result {
-        self.any()?.must(&["undrain", &edge.to_string()]).map(drop)
+        self.any()?.cli_ok(&["undrain", &edge.to_string()]).map(drop)
     }
 
-    /// Moves one segment as planned; returns when it is done.
+    /// Moves one segment by a planned move and waits for completion.
     pub fn move_segment(&self, segment: u64, to: Edge) -> Result {
-        self.any()?.must(&["segments", "move", &segment.to_string(), &to.to_string()]).map(drop)
+        self.any()?.cli_ok(&["segments", "move", &segment.to_string(), &to.to_string()]).map(drop)
     }
 
-    /// A machine whose disk is gone: SIGKILL, and nothing is left of its data.
+    /// Simulates a lost disk: kills the node and deletes its data.
     pub fn wipe(&mut self, edge: Edge) -> Result {
         self.kill(edge)?;
-        self.nodes[edge.0].forget()
+        self.nodes[edge.0].delete_data()
     }
 
-    /// Starts a wiped node and takes it in again, as a new member in the place of the one of its name.
+    /// Starts a wiped node and joins it as a new member, replacing the member with its name.
     pub fn replace(&mut self, edge: Edge) -> Result {
         self.nodes[edge.0].restart()?;
         self.nodes[edge.0].wait_reachable()?;

@@ -14,13 +14,13 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use super::{Cluster, Edge, PATIENCE};
+use super::{Cluster, Edge, SETTLE_TIMEOUT};
 use crate::ensure;
 use crate::net::world::eventually;
 use crate::support::exec;
 use crate::support::outcome::{Context, Result};
 
-/// The start of the file name of a high-water mark, which lies beside the control socket.
+/// The file name prefix of a high-water mark, which is stored beside the control socket.
 const MARK_PREFIX: &str = "high-water-";
 
 /// A copy of the `data_dir` of one node. It can be restored any number of times.
@@ -37,12 +37,13 @@ impl Cluster {
         self.copy_data_dir(edge, label)
     }
 
-    /// The same for a running node, which is frozen meanwhile. The copy is crash-consistent, like a snapshot of a VM's disk.
+    /// Backs up a running node, which is frozen meanwhile. The copy is crash-consistent, like a snapshot of a VM's
+    /// disk.
     pub fn back_up_running(&self, edge: Edge, label: &str) -> Result<Backup> {
-        let pid = self.node(edge).pid().context(format!("{edge} does not run"))?;
+        let pid = self.node(edge).pid().context(format!("{edge} is not running"))?;
         exec::signal(pid, Signal::STOP)?;
         let backup =
-            eventually(PATIENCE, || require_frozen(pid)).and_then(|()| self.copy_data_dir(edge, label));
+            eventually(SETTLE_TIMEOUT, || require_frozen(pid)).and_then(|()| self.copy_data_dir(edge, label));
         exec::signal(pid, Signal::CONT)?;
         backup
     }
@@ -78,11 +79,11 @@ impl Cluster {
     }
 }
 
-/// A thread obeys SIGSTOP only after its current write has returned.
+/// Fails unless all threads are stopped. A thread obeys SIGSTOP only after its current write has returned.
 fn require_frozen(pid: u32) -> Result {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         let status = std::fs::read_to_string(thread?.path().join("status"))?;
-        ensure!(status.contains("State:\tT"), "a thread of process {pid} still runs");
+        ensure!(status.contains("State:\tT"), "a thread of process {pid} is still running");
     }
     Ok(())
 }
