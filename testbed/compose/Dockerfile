@@ -1,11 +1,11 @@
 # The images of the compose cluster.
 #
-#   gateway   the program and nothing that it does not need
-#   client    strongSwan with an IPsec in user space, since not every kernel has one
-#   server    a file and a web server
+#   gateway   pontoon and busybox
+#   client    strongSwan with ESP in user space, since not every kernel supports IPsec
+#   server    a web server with one file
 #
-# Where images can be pulled:       docker compose build
-# Where not, from Debian's packages:  cargo compose up   (makes BASE and CLIENT_BASE, and brings its own program along)
+# With access to a registry:  docker compose build
+# Without:                    cargo compose up   (builds BASE and CLIENT_BASE from Debian packages and supplies the binary)
 ARG BUILDER=rust:1-bookworm
 ARG BASE=debian:bookworm-slim
 ARG CLIENT_BASE=debian:bookworm-slim
@@ -26,7 +26,7 @@ FROM with-busybox AS gateway
 COPY --from=build /src/pontoon /usr/bin/pontoon
 COPY --from=build /src/testbed/compose/edge.sh /src/testbed/compose/form.sh /usr/local/bin/
 COPY --from=build /src/testbed/compose/gateway.toml /etc/pontoon/gateway.toml
-# Caught up, and a leader known.
+# Healthy when the node has caught up and knows a leader.
 HEALTHCHECK --interval=2s --timeout=3s CMD ["pontoon", "wait", "--for", "ready", "--timeout", "1s"]
 ENTRYPOINT ["sh", "/usr/local/bin/edge.sh"]
 

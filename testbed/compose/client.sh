@@ -1,5 +1,5 @@
 #!/bin/sh
-# An unmodified strongSwan that keeps a tunnel to the gateway. It waits for its secret, which `form` makes.
+# Runs an unmodified strongSwan that keeps a tunnel to the gateway, once `form` has created its secret.
 set -eu
 
 until [ -s /run/secrets/swanctl.conf ]; do sleep 0.2; done

@@ -3,10 +3,10 @@
 #            outside 198.51.100.0/24            inside 10.10.0.0/24
 #   client .10 ──────┬─ edge-1 .11 ──┬────────────── server .9
 #                    ├─ edge-2 .12 ──┤
-#                    └─ edge-3 .13 ──┘      link 198.18.0.0/24: the edges among themselves
+#                    └─ edge-3 .13 ──┘      link 198.18.0.0/24: between the gateways
 #             one gateway: .1        one next hop: .1
 #
-# `form` runs once and ends: it makes the cluster, or brings back what is missing of it.
+# `form` runs once: it creates the cluster, or joins the nodes that are missing from it.
 x-edge: &edge
   image: pontoon/gateway
   build: &build
@@ -23,7 +23,7 @@ x-edge: &edge
     net.ipv4.conf.all.rp_filter: 0
     net.ipv4.conf.default.rp_filter: 0
   restart: on-failure
-  # Stopping is draining.
+  # A node drains before it stops.
   stop_grace_period: 30s
 
 services:
@@ -86,7 +86,7 @@ services:
       inside: {ipv4_address: 10.10.0.9}
 
 networks:
-  # The bridge's own address is out of the way of the service address.
+  # The bridge takes .254, because .1 is the service address.
   outside:
     driver_opts: &closed {com.docker.network.bridge.enable_ip_masquerade: "false"}
     ipam: {config: [{subnet: 198.51.100.0/24, gateway: 198.51.100.254}]}

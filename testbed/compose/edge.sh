@@ -1,9 +1,9 @@
 #!/bin/sh
-# Writes node.toml for this container and becomes pontoon. Which device an engine gives to which network is its own
-# affair; the addresses are ours.
+# Writes node.toml for this container and runs pontoon. The container engine assigns device names in any order,
+# so devices are found by their addresses.
 set -eu
 
-# The device with an address that begins so, and that address.
+# The device, and the address, that match an address prefix.
 device() { busybox ip -o -4 addr show | busybox awk -v net="$1" 'index($4, net) == 1 { print $2; exit }'; }
 address() { busybox ip -o -4 addr show | busybox awk -v net="$1" 'index($4, net) == 1 { sub("/.*", "", $4); print $4; exit }'; }
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Makes the cluster: one edge founds it, the others join with a token that is handed over as a file. Run again, it does
-# what is missing: an edge whose volume is gone joins anew, under a new id.
+# Forms the cluster: one node creates it and the others join with a token. The script is idempotent: on a later run, a node
+# that has lost its volume joins again with a new ID.
 set -eu
 
 edges="edge-1 edge-2 edge-3"
@@ -15,7 +15,7 @@ for edge in $edges; do
     done
 done
 
-# Whoever is a member already has the others in.
+# The first node that is already a member admits the others.
 host=
 for edge in $edges; do
     if [ -z "$host" ] && ! on "$edge" -o json status | busybox grep -q '"cluster": *null'; then host=$edge; fi
@@ -31,9 +31,9 @@ for edge in $edges; do
     [ "$edge" = "$host" ] || on "$edge" join "198.18.0.1${host#edge-}:7400" --token "$(cat /run/token/join)"
 done
 
-# The secret of the client: made here, and nowhere else.
+# Create the client's pre-shared key.
 if [ ! -s /run/secrets/alice.psk ]; then
-    # One that begins with 0s or 0x would be another encoding to strongSwan.
+    # The prefix k keeps strongSwan from decoding a key that starts with 0s or 0x.
     printf 'k%s' "$(busybox head -c 24 /dev/urandom | busybox base64)" > /run/secrets/alice.psk
     printf 'secrets { ike-alice { id = alice\n secret = %s } }\n' "$(cat /run/secrets/alice.psk)" > /run/secrets/swanctl.conf
 fi

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A file and its hash over HTTP. Clients' addresses are behind the gateway.
+# Serves a file and its hash over HTTP, and routes the clients' pool through the gateway.
 set -eu
 
 busybox ip route add 10.99.0.0/16 via 10.10.0.1
