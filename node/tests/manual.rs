@@ -100,8 +100,9 @@ fn reference_names_every_key() {
 
 /// The candidates that `pontoon check` does not report as unknown in `table`.
 fn accepted_keys<'a>(dir: &Path, kind: &str, table: &[&str], candidates: &BTreeSet<&'a str>) -> Vec<&'a str> {
+    // Without spaces, because a line that starts with "include " marks a swanctl.conf.
     let lines: Vec<String> =
-        candidates.iter().map(|key| format!("{} = 0", [table, &[*key]].concat().join("."))).collect();
+        candidates.iter().map(|key| format!("{}=0", [table, &[*key]].concat().join("."))).collect();
     let report = String::from_utf8(check(dir, kind, &lines.join("\n")).stdout).unwrap();
     let rows = report.lines().filter_map(|row| row.strip_prefix("error\tunknown-key\t"));
     let unknown: BTreeSet<usize> = rows.map(|row| row.split('\t').next().unwrap().parse().unwrap()).collect();
