@@ -18,7 +18,7 @@ fn demo(test: &str, arguments: &[&str]) -> Option<Output> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
     let output = command.arg("demo").args(arguments).output().expect("the program starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let forbidden = ["cannot create namespaces", "/dev/net/tun", "cannot make the TUN device"];
+    let forbidden = ["cannot create namespaces", "/dev/net/tun", "cannot create the TUN device"];
     if !output.status.success() && forbidden.iter().any(|words| stderr.contains(words)) {
         println!("skipped: {test}: {}", stderr.trim());
         return None;

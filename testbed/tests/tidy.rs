@@ -162,7 +162,7 @@ fn unsafe_only_in_io(source: &Source) -> Vec<String> {
 }
 
 fn replies_are_opened_in_one_file(source: &Source) -> Vec<String> {
-    let owns = |path: &str| path == "raft/src/handle.rs" || path == "ipsec/src/record/sealed.rs";
+    let owns = |path: &str| path == "raft/src/cluster/mod.rs" || path == "ipsec/src/record/sealed.rs";
     // Other things are opened too (keys, sockets, files); a sealed reply is opened by the name of its type or variable.
     let calls = ["Sealed::open", "sealed.open(", "replies.open(", "Sealed::<"];
     forbidden(source, |path| (path.starts_with("raft/") || path.starts_with("node/")) && !owns(path), &calls)

@@ -135,11 +135,11 @@ pub fn malformed() -> Vec<(&'static str, Vec<u8>, ParseError)> {
             with(&["nonce"], IKE_HEADER_LEN + 2, &[0, 0]),
             syntax(PayloadType::NONCE, "length below four"),
         ),
-        ("trailing", trailing, syntax(PayloadType::NONE, "octets behind the last payload")),
+        ("trailing", trailing, syntax(PayloadType::NONE, "trailing octets after the last payload")),
         (
             "config-twice",
             message(&["config-request", "config-reply"]).emit(),
-            syntax(PayloadType::CP, "comes twice"),
+            syntax(PayloadType::CP, "duplicate"),
         ),
         (
             "sa-marker",
@@ -159,17 +159,17 @@ pub fn malformed() -> Vec<(&'static str, Vec<u8>, ParseError)> {
         (
             "id-short",
             with(&["id-address"], BODY_AT, &[IdType::ID_IPV6_ADDR.0]),
-            syntax(PayloadType::IDi, "identity of a wrong length"),
+            syntax(PayloadType::IDi, "invalid identity length"),
         ),
         (
             "delete-ike-with-spi",
             with(&["delete-esp"], BODY_AT, &[ProtocolId::IKE.0]),
-            syntax(PayloadType::DELETE, "the IKE SA is deleted without an SPI"),
+            syntax(PayloadType::DELETE, "an IKE SA Delete must have no SPI"),
         ),
         (
             "eap-length",
             with(&["eap-identity"], BODY_AT + 2, &[0, 4]),
-            syntax(PayloadType::EAP, "EAP length is not the payload's"),
+            syntax(PayloadType::EAP, "EAP length differs from payload length"),
         ),
     ]
 }

@@ -215,12 +215,12 @@ fn refusal_does_not_reveal_reason() {
         (
             "untrusted CA",
             with(&other.issue("anna", anna, Key::P256)),
-            "a certificate of an authority that is not trusted",
+            "a certificate from an untrusted CA",
         ),
         (
             "expired",
             with(&root.issue_with("anna", anna, Key::P256, expired)),
-            "a certificate that has expired, or is not valid yet",
+            "a certificate that has expired or is not yet valid",
         ),
         (
             "email usage only",

@@ -185,13 +185,13 @@ fn refusal_does_not_reveal_reason() {
             "untrusted CA",
             with(&untrusted.issue("anna", anna, Key::P256)),
             ANNA,
-            "a certificate of an authority that is not trusted",
+            "a certificate from an untrusted CA",
         ),
         (
             "expired",
             with(&root.issue_with("anna", anna, Key::P256, expired)),
             ANNA,
-            "a certificate that has expired, or is not valid yet",
+            "a certificate that has expired or is not yet valid",
         ),
         (
             "email usage only",
@@ -216,9 +216,9 @@ fn refusal_does_not_reveal_reason() {
             "wrong private key",
             Certificates { own: Some(Arc::new(mismatched)), ..corp.anna(Key::P256) },
             ANNA,
-            "a wrong signature in TLS",
+            "an invalid signature in the TLS handshake",
         ),
-        ("none", Certificates { own: None, ..corp.anna(Key::P256) }, ANNA, "TLS without a certificate"),
+        ("none", Certificates { own: None, ..corp.anna(Key::P256) }, ANNA, "no certificate in the TLS handshake"),
     ] {
         for version in VERSIONS {
             let mut lab = Lab::with(policy(&corp));
@@ -389,11 +389,11 @@ fn invalid_tls_ends_attempt() {
     for (what, fragment, reason) in [
         ("nothing", fragment(&[], false), "empty EAP-TLS message"),
         ("a start", Fragment { start: true, ..Fragment::default() }, "malformed EAP-TLS message"),
-        ("noise", fragment(&[0x5a; 300], false), "garbled TLS"),
+        ("noise", fragment(&[0x5a; 300], false), "a malformed TLS message"),
         (
             "an alert",
             fragment(&[21, 3, 3, 0, 2, 2, 48], false),
-            "the peer does not believe our certificate in TLS",
+            "the peer rejected our TLS certificate",
         ),
         (
             "an excessive length",

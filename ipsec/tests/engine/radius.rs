@@ -284,7 +284,7 @@ fn disconnect_request_must_be_authentic() {
 
     let bad_signature = [(server::SIGNATURE, vec![9; 16]), (44, b"x".to_vec())];
     for (what, datagram, stray) in [
-        ("a wrong signature", server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
+        ("invalid signature", server::bare(&blank, 40, &bad_signature, secret), DiscardReason::Forged),
         ("an answer", server::reply(&blank, 41, &attributes, secret), DiscardReason::Malformed),
         ("an odd time", disconnect(&[(55, vec![1])]), DiscardReason::Malformed),
         ("nothing", Vec::new(), DiscardReason::Malformed),

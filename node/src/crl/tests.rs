@@ -118,12 +118,12 @@ async fn invalid_download_leaves_cache_unchanged() {
     for (octets, expected) in [
         (root.revoke(&[7], VALID_PERIOD), Ok(StoreOutcome::New)),
         (root.revoke(&[], (VALID_PERIOD.0 - 1, VALID_PERIOD.1)), Err("it is older than the CRL in force")),
-        (other.revoke(&[], VALID_PERIOD), Err("it is the list of another authority")),
+        (other.revoke(&[], VALID_PERIOD), Err("the CRL is from another CA")),
         (
             namesake.revoke(&[], VALID_PERIOD),
-            Err("its authority has not signed it, or in a way that is not accepted"),
+            Err("the CRL's signature is invalid or unsupported"),
         ),
-        (b"<html>404</html>".to_vec(), Err("no revocation list can be read in it (PEM or DER)")),
+        (b"<html>404</html>".to_vec(), Err("it contains no valid CRL (PEM or DER)")),
     ] {
         let cache = CrlCache::default();
         let (url, _) = server(ok_response(&octets), false).await;

@@ -56,7 +56,7 @@ fn disk_full(env: &TestEnv) -> Result {
     ensure!(ended.code() == Some(1), "the node exited with {ended}");
     let last = exec::tail(&connected.node.log(), 4);
     env.note(format_args!("after {changes} more changes the node logged:\n{last}"));
-    for text in ["no space left on the disk of", "make room and start again"] {
+    for text in ["no space left on the disk of", "free space and restart"] {
         ensure!(last.contains(text), "the log lacks {text:?}:\n{last}");
     }
 

@@ -135,7 +135,7 @@ fn hand_over(env: &TestEnv) -> Result {
         ("cut-off", "eth1.forwarding", |machine, _, broken| {
             machine.sysctl("net.ipv4.conf.eth1.forwarding", if broken { "0" } else { "1" })
         }),
-        ("cut-off", "no own address on eth1", |machine, edge, broken| {
+        ("cut-off", "no address on eth1", |machine, edge, broken| {
             let verb = if broken { "del" } else { "add" };
             machine.ip(&format!("address {verb} {}/24 dev eth1", edge.inside())).map(drop)
         }),

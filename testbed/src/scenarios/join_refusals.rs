@@ -38,12 +38,12 @@ fn join_refusals(env: &TestEnv) -> Result {
     cluster.node(second).cli_ok(&["join", &first.advertised(), "--token", &good])?;
     let third_node = cluster.node(third);
     expect_refused(third_node, first, &used, "used up")?;
-    expect_refused(third_node, first, &forged(&token(&[])?)?, "knows no such token")?;
+    expect_refused(third_node, first, &forged(&token(&[])?)?, "is unknown to the cluster")?;
     let short = token(&["--ttl", SHORT_TTL])?;
     std::thread::sleep(Duration::from_millis(1_200));
     expect_refused(third_node, first, &short, "expired")?;
-    for why in ["the token is used up", "the cluster knows no such token", "the token has expired"] {
-        expect_logged(cluster.node(first), "a join is refused", why)?;
+    for why in ["the token is used up", "the token is unknown to the cluster", "the token has expired"] {
+        expect_logged(cluster.node(first), "refused a join", why)?;
     }
     // The token pins the CA, so the joining node itself aborts.
     expect_refused(third_node, other, &token(&[])?, "does not belong to the cluster")?;
@@ -61,7 +61,7 @@ fn join_refusals(env: &TestEnv) -> Result {
     cluster.kill(third)?;
     eventually(TIMEOUT, || cluster.node(first).cli_ok(&["members", "remove", &third.to_string()]).map(drop))?;
     cluster.restart(third)?;
-    expect_logged(cluster.node(first), "a connection is refused", "is no member any more")?;
+    expect_logged(cluster.node(first), "refused a connection", "is no member any more")?;
     expect_logged(cluster.node(third), "", "no member any more")
 }
 
@@ -76,7 +76,7 @@ fn expect_refused(node: &Pontoon, at: Edge, token: &str, why: &str) -> Result {
         output.stderr
     );
     ensure!(output.stderr.contains(why), "the command's output lacks \"{why}\": {}", output.stderr);
-    expect_logged(node, "not taken into the cluster", why)
+    expect_logged(node, "join the cluster", why)
 }
 
 fn expect_logged(node: &Pontoon, what: &str, why: &str) -> Result {

@@ -129,7 +129,7 @@ fn leader_stops(env: &TestEnv) -> Result {
 fn stop_as_follower(cluster: &mut Cluster, edge: Edge) -> Result {
     let led = cluster.leader()? == edge;
     cluster.stop(edge)?;
-    let moved = cluster.node(edge).log().contains("the lead has moved");
+    let moved = cluster.node(edge).log().contains("leadership transferred");
     ensure!(moved || !led, "{edge} exited before another node became leader");
     Ok(())
 }
@@ -332,7 +332,7 @@ fn repeated_commands(env: &TestEnv) -> Result {
     cluster.kill(third)?;
     cluster.wait_settled()?;
     let remove = ["members", "remove", "edge-1", "--accept-risk", "node-is-up"];
-    ends_with(&cluster, &remove, DANGEROUS, "bring the others back")?;
+    ends_with(&cluster, &remove, DANGEROUS, "restart the other voters")?;
     voters(&cluster, 3)
 }
 

@@ -25,7 +25,7 @@ pub(super) const LIST: &[Scenario] = &[Scenario {
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Log message of the next version's new command.
-const NEW_FEATURE_LOG: &str = "expired tokens are forgotten";
+const NEW_FEATURE_LOG: &str = "removing expired join tokens";
 
 fn upgrade(env: &TestEnv) -> Result {
     let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 4, env.choose(8, 100))?;
@@ -87,7 +87,7 @@ fn version(cluster: &Cluster) -> Result<u64> {
 /// Checks that the older program can neither start on a member's data nor join, that both sides report why, and that
 /// the newer program finds the data intact.
 fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) -> Result {
-    const WHY: &str = "speaks up to 1";
+    const WHY: &str = "supports only up to 1";
     cluster.stop(member)?;
     cluster.install(member, Build::Current);
     cluster.restart(member)?;
@@ -108,7 +108,7 @@ fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) 
     ensure!(output.code == Some(1), "the join of an older program exited with {:?}", output.code);
     for (of, text) in [("tool", output.stderr), ("member", cluster.node(host).log())] {
         ensure!(
-            text.contains("does not speak cluster version 2"),
+            text.contains("does not support cluster version 2"),
             "the {of} does not give the reason: {text}"
         );
     }

@@ -370,7 +370,7 @@ impl Network {
             return Some("the peer is not a member".into());
         };
         let refused = attachment.authorize(subject).err();
-        refused.map(|(_, why)| format!("it refuses this node: {why}").into())
+        refused.map(|(_, why)| format!("the peer refused this node: {why}").into())
     }
 
     /// Closes a connection after one end was removed from the cluster, and invalidates its session.

@@ -179,7 +179,7 @@ fn ppk_ids_are_separate_from_peer_identities() {
         (
             "ppk = { required = true }\nstart = \"always\"".to_owned(),
             secret,
-            "its ppk.id does not say exactly which key is to be used",
+            "its ppk.id is not an exact identity, so no PPK can be selected",
         ),
     ] {
         let messages = diagnose(&with(&ppk, secret));
@@ -200,11 +200,11 @@ fn initiated_connection_requires_exact_peer() {
         (initiating.replace("address = \"198.51.100.40\", ", ""), "it has no remote.address to call"),
         (
             initiating.replace("id = \"branch1\"", "id = \"branch*\""),
-            "its remote.id does not say exactly who must answer, and so not which key it has",
+            "its remote.id is not an exact identity, so no pre-shared key can be selected",
         ),
         (
             with_pool.replace("start =", "pool = \"a\"\nstart ="),
-            "it has a pool, and who wants an address of it calls us",
+            "it has a pool, so only clients initiate it",
         ),
     ] {
         let messages = diagnose(&text);

@@ -81,7 +81,7 @@ fn certificate_errors_are_reported_at_reference() {
     for (ca, cert, key, expected) in [
         ("", &*own.certificate, &*own.key, "5:8 file: the file contains no readable PEM certificates"),
         (ca, "", &own.key, "7:57 file: the file contains no readable PEM certificate"),
-        (ca, &own.certificate, "", "7:73 file: there is no private key in it (PEM)"),
+        (ca, &own.certificate, "", "7:73 file: it contains no private key (PEM)"),
         (ca, &own.certificate, &other.key, "7:73 file: the key does not match \"gw.pem\""),
         (
             ca,
@@ -173,8 +173,8 @@ fn crls_come_from_files_and_urls() {
         assert_eq!(listed, entries, "{crl}");
     }
     for (crl, revocation, expected) in [
-        ("crl = \"other.crl\"", "", "6:7 file: it is the list of another authority"),
-        ("crl = \"gw.key\"", "", "6:7 file: no revocation list can be read in it (PEM or DER)"),
+        ("crl = \"other.crl\"", "", "6:7 file: the CRL is from another CA"),
+        ("crl = \"gw.key\"", "", "6:7 file: it contains no valid CRL (PEM or DER)"),
         ("crl = \"old.crl\"", "", "6:7 expired: the CRL expired on 2026-05-31"),
         ("crl = \"gone.crl\"", "", "6:7 file: the file \"gone.crl\" was not supplied"),
         ("crl = [\"corp.crl\", \"https://a/b\"]", "", "6:20 value: \"https://a/b\" cannot be fetched"),
