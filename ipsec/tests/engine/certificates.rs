@@ -212,11 +212,7 @@ fn refusal_does_not_reveal_reason() {
     other_key.key.clear();
     let with = |issued: &Issued| corp.client(issued);
     for (what, certificates, reason) in [
-        (
-            "untrusted CA",
-            with(&other.issue("anna", anna, Key::P256)),
-            "a certificate from an untrusted CA",
-        ),
+        ("untrusted CA", with(&other.issue("anna", anna, Key::P256)), "a certificate from an untrusted CA"),
         (
             "expired",
             with(&root.issue_with("anna", anna, Key::P256, expired)),

@@ -218,7 +218,12 @@ fn refusal_does_not_reveal_reason() {
             ANNA,
             "an invalid signature in the TLS handshake",
         ),
-        ("none", Certificates { own: None, ..corp.anna(Key::P256) }, ANNA, "no certificate in the TLS handshake"),
+        (
+            "none",
+            Certificates { own: None, ..corp.anna(Key::P256) },
+            ANNA,
+            "no certificate in the TLS handshake",
+        ),
     ] {
         for version in VERSIONS {
             let mut lab = Lab::with(policy(&corp));
@@ -390,11 +395,7 @@ fn invalid_tls_ends_attempt() {
         ("nothing", fragment(&[], false), "empty EAP-TLS message"),
         ("a start", Fragment { start: true, ..Fragment::default() }, "malformed EAP-TLS message"),
         ("noise", fragment(&[0x5a; 300], false), "a malformed TLS message"),
-        (
-            "an alert",
-            fragment(&[21, 3, 3, 0, 2, 2, 48], false),
-            "the peer rejected our TLS certificate",
-        ),
+        ("an alert", fragment(&[21, 3, 3, 0, 2, 2, 48], false), "the peer rejected our TLS certificate"),
         (
             "an excessive length",
             Fragment { length: Some(u32::MAX), ..fragment(&[22], true) },

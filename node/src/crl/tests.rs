@@ -119,10 +119,7 @@ async fn invalid_download_leaves_cache_unchanged() {
         (root.revoke(&[7], VALID_PERIOD), Ok(StoreOutcome::New)),
         (root.revoke(&[], (VALID_PERIOD.0 - 1, VALID_PERIOD.1)), Err("it is older than the CRL in force")),
         (other.revoke(&[], VALID_PERIOD), Err("the CRL is from another CA")),
-        (
-            namesake.revoke(&[], VALID_PERIOD),
-            Err("the CRL's signature is invalid or unsupported"),
-        ),
+        (namesake.revoke(&[], VALID_PERIOD), Err("the CRL's signature is invalid or unsupported")),
         (b"<html>404</html>".to_vec(), Err("it contains no valid CRL (PEM or DER)")),
     ] {
         let cache = CrlCache::default();

@@ -127,6 +127,8 @@ pub struct Supervisor {
     running: BTreeMap<Segment, Epoch>,
     /// Segments closed for a planned move, with the epoch that has ended here.
     closed: BTreeMap<Segment, Epoch>,
+    /// The epoch in which each segment's actor last started.
+    started: BTreeMap<Segment, Epoch>,
     /// Each segment's owner in its latest grant, reported as the source of a handover.
     owners: BTreeMap<Segment, NodeId>,
     actors: JoinSet<()>,
@@ -144,6 +146,7 @@ impl Supervisor {
             mailboxes,
             running: BTreeMap::new(),
             closed: BTreeMap::new(),
+            started: BTreeMap::new(),
             owners: BTreeMap::new(),
             actors: JoinSet::new(),
             segments: HashMap::new(),
@@ -272,6 +275,12 @@ impl Supervisor {
     }
 
     async fn start(&mut self, segment: Segment, epoch: Epoch) {
+        // An actor's IKE IV counters start at zero, so a second actor in one epoch would repeat IVs (I1).
+        assert_ne!(
+            self.started.insert(segment, epoch),
+            Some(epoch),
+            "segment {segment} started twice in one epoch"
+        );
         let guard = Guard { segment, epoch, incarnation: self.incarnation };
         let (mailbox, receiver) = Mailbox::new("segment", MAILBOX_CAPACITY);
         let actor = SegmentActor::new(self.context.clone(), guard).await;
@@ -363,7 +372,12 @@ impl Supervisor {
             }
             SupervisorRequest::Reclaim { segments, answer } => {
                 let mut again = JoinSet::new();
+                let state = self.context.cluster.state();
                 for (segment, epoch) in segments {
+                    // A later grant has ended this epoch already, and may have started a new actor here.
+                    if state.segment(segment).epoch != epoch {
+                        continue;
+                    }
                     // Also reclaim segments whose actor Close never reached: nothing else would restart them.
                     self.running.remove(&segment);
                     self.mailboxes.set(segment, None);

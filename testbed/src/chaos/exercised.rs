@@ -136,8 +136,7 @@ impl Evidence {
         let leaders =
             logged_events(cluster, "raft leader", |line| Edge::named(line.field("leader")?).map(Some))?;
         let (block_waits, blocks) = (block_waits(cluster)?, most_blocks(cluster)?);
-        let snapshot_installed =
-            cluster.logs().iter().any(|(_, log)| log.contains("installed a snapshot"));
+        let snapshot_installed = cluster.logs().iter().any(|(_, log)| log.contains("installed a snapshot"));
         let rolled_back = cluster.logs().iter().any(|(_, log)| log.contains("data_dir is an older copy"));
         let damage = cluster.fabric.fault_counts();
         Ok(Evidence { takeovers, leaders, damage, block_waits, blocks, snapshot_installed, rolled_back })

@@ -162,8 +162,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
         radius: RadiusClient::new(observe.clone()),
     };
     rpc.set_node_id(cluster.node());
-    let NodeContext { cluster: own, worker: datapath, gateway: active, monitor, .. } =
-        context.clone();
+    let NodeContext { cluster: own, worker: datapath, gateway: active, monitor, .. } = context.clone();
     stats::register_handler(&rpc, own, datapath, active, monitor, mailboxes.clone());
     tokio::spawn(dispatch::run(reports, mailboxes.clone(), observe.clone()));
     tokio::spawn(route(gateway.clone()));

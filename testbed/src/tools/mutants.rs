@@ -29,7 +29,10 @@ const MUTANT_TESTS: [(Mutant, KillingTest); 16] = [
     (Mutant::OldEpoch, ("raft", "state::tests::rules::guards_name_segment_epoch_and_incarnation")),
     (Mutant::EarlyFlush, ("crash_points", "a_loss_of_power_at_any_point_loses_nothing_acknowledged")),
     (Mutant::LostVote, ("crash_points", "a_loss_of_power_at_any_point_loses_nothing_acknowledged")),
-    (Mutant::LateLease, ("node", "failover::heartbeat::tests::lease_counts_from_send_time_of_acknowledged_probe")),
+    (
+        Mutant::LateLease,
+        ("node", "failover::heartbeat::tests::lease_counts_from_send_time_of_acknowledged_probe"),
+    ),
     (Mutant::EarlyReply, ("cluster", "refused_change_does_not_open_reply")),
     (Mutant::OtherReply, ("engine", "window::a_lost_reply_is_repeated_octet_for_octet")),
     (Mutant::EmptyWindow, ("ipsec", "esp::tests::owning::new_owner_rejects_packets_up_to_checkpoint")),
@@ -39,7 +42,10 @@ const MUTANT_TESTS: [(Mutant, KillingTest); 16] = [
     (Mutant::AnyOrder, ("raft", "state::tests::random::histories")),
     (Mutant::NoPreVote, ("raft", "adapter::tests::partitioned_follower_does_not_raise_term")),
     (Mutant::InClear, ("node", "datapath::tests::packets_without_sa_are_dropped")),
-    (Mutant::Unsorted, ("node", "datapath::lease::tests::lease_starts_at_newest_heartbeat_acked_by_majority")),
+    (
+        Mutant::Unsorted,
+        ("node", "datapath::lease::tests::lease_starts_at_newest_heartbeat_acked_by_majority"),
+    ),
     (Mutant::NeverAside, ("raft", "adapter::tests::leader_without_acknowledgements_steps_down")),
 ];
 

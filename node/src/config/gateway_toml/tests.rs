@@ -202,10 +202,7 @@ fn initiated_connection_requires_exact_peer() {
             initiating.replace("id = \"branch1\"", "id = \"branch*\""),
             "its remote.id is not an exact identity, so no pre-shared key can be selected",
         ),
-        (
-            with_pool.replace("start =", "pool = \"a\"\nstart ="),
-            "it has a pool, so only clients initiate it",
-        ),
+        (with_pool.replace("start =", "pool = \"a\"\nstart ="), "it has a pool, so only clients initiate it"),
     ] {
         let messages = diagnose(&text);
         assert_eq!(messages.len(), 1, "{messages:?}");

@@ -198,6 +198,36 @@ async fn segment_is_reclaimed_from_silent_target() {
     fixture.assert_owned(epoch.next().unwrap()).await;
 }
 
+/// The segment is reassigned to its owner while the move is still under way, as happens after a partition heals.
+#[tokio::test(flavor = "multi_thread")]
+async fn aborted_move_keeps_actor_of_later_epoch() {
+    let fixture = Fixture::new().await;
+    let (cluster, mailboxes) = (fixture.shared.cluster.clone(), fixture.routes.clone());
+    let grant = cluster.state().segment(SEGMENT);
+    let assign = Command::Assign(raft::state::Assign {
+        segments: vec![(SEGMENT, grant.epoch)],
+        to: OWNER,
+        incarnation: grant.owner.unwrap().incarnation,
+        standby: None,
+        cause: Cause::Rebalanced,
+        at: grant.since,
+        takeover: None,
+    });
+    let reassigning: Responder = Arc::new(move |kind| {
+        let (cluster, mailboxes, assign) = (cluster.clone(), mailboxes.clone(), assign.clone());
+        Box::pin(async move {
+            if kind != "take" {
+                return Ok(());
+            }
+            cluster.propose(assign).await.unwrap();
+            until(|| mailboxes.get(SEGMENT).is_some()).await;
+            Err("no room".into())
+        })
+    });
+    assert!(fixture.move_segment(reassigning).await.is_err());
+    fixture.assert_owned(grant.epoch.next().unwrap()).await;
+}
+
 /// The process that received the state is gone, and its successor does not have that state.
 #[tokio::test(flavor = "multi_thread")]
 async fn target_restart_aborts_move() {
