@@ -40,8 +40,12 @@ enum Method {
 
 /// Returns the next stale Child SA to replace. Those that are replaced or closing are only deleted.
 pub(super) fn next_stale<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> Option<&'a ChildRecord> {
-    let mut live = record.children.iter().filter(|child| child.phase == ChildPhase::Live);
-    live.find(|child| record.phase == Phase::Established && ctx.view.is_stale_child(child.spi_in))
+    stale_children(record, ctx).next().filter(|_| record.phase == Phase::Established)
+}
+
+fn stale_children<'a>(record: &'a IkeRecord, ctx: &Context<'_>) -> impl Iterator<Item = &'a ChildRecord> {
+    let live = record.children.iter().filter(|child| child.phase == ChildPhase::Live);
+    live.filter(|child| ctx.view.is_stale_child(child.spi_in))
 }
 
 impl Endpoint {
@@ -96,7 +100,7 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> Conclusion {
         let error = payloads.error().map(|error| error.kind);
-        let conclusion = match error {
+        let mut conclusion = match error {
             // The peer rekeyed it in the lost history. It stays in the record as the template for a new Child SA.
             Some(NotifyType::CHILD_SA_NOT_FOUND) => Conclusion { refused: true, ..Conclusion::default() },
             _ => self.conclude_child_rekey(record, rekey, payloads, ctx),
@@ -120,6 +124,12 @@ impl Endpoint {
                 stale.method = Method::Create
             }
             (Some(_), Method::Create | Method::GiveUp) => stale.method = Method::GiveUp,
+        }
+        let is_replaced = conclusion.events.iter().any(|event| matches!(event, Event::ChildRekeyed { .. }));
+        if is_replaced && stale_children(record, ctx).all(|child| child.spi_in == rekey.old_spi_in) {
+            // Reported with this commit, because a later owner could not tell that a recovery has ended.
+            conclusion.events.push(Event::Recovered { ike: record.into() });
+            self.recovery.children.remove(&record.spi);
         }
         conclusion
     }
