@@ -232,12 +232,7 @@ mod tests {
             (protocol::HOP_BY_HOP, chain.clone(), Ok((protocol::UDP, VISIBLE)), "three in a row"),
             (protocol::HOP_BY_HOP, chain[..20].to_vec(), Err(NotIp), "truncated header"),
             (protocol::HOP_BY_HOP, hop.repeat(9), Err(NotIp), "missing header"),
-            (
-                protocol::ROUTING,
-                [protocol::ROUTING, 0, 0, 0, 0, 0, 0, 0].repeat(9),
-                Err(NotIp),
-                "redundant integrity",
-            ),
+            (protocol::ROUTING, [protocol::ROUTING, 0, 0, 0, 0, 0, 0, 0].repeat(9), Err(NotIp), "too many"),
             (protocol::ESP, PORTS.to_vec(), Ok((protocol::ESP, Ports::None)), "ESP is not walked into"),
             (51, PORTS.to_vec(), Ok((51, Ports::None)), "nor is AH"),
             (protocol::NONE, vec![], Ok((protocol::NONE, Ports::None)), "nothing follows"),

@@ -72,7 +72,7 @@ fn users(env: &TestEnv) -> Result {
     }
     let log = connected.node.log();
     let dead = format!("{DEAD}:1812");
-    let records = log.lines().filter(|line| line.contains("does not answer") && line.contains(&dead));
+    let records = log.lines().filter(|line| line.contains("is not responding") && line.contains(&dead));
     ensure!(records.count() == 1, "expected exactly one log line about the dead server");
 
     let mark = connected.client.log_length();

@@ -172,7 +172,7 @@ fn beside_release(env: &TestEnv) -> Result {
         old.json(&["status"])?["config_revision"] == 2,
         "the refused key was stored, or the next file was not"
     );
-    ensure!(!old.log().contains("malformed request"), "the released program cannot read the new revision");
+    ensure!(!old.log().contains("not understood"), "the released program cannot read the new revision");
 
     install(&mut bridge, Build::Current)?;
     ensure!(bridge.client.initiate(ALICE).is_err(), "the user was admitted despite Filter-Id");
