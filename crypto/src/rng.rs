@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_octets_are_chacha20_of_the_seed() {
+    fn output_is_chacha20_keystream_of_seed() {
         // RFC 8439, appendix A.1, test vector 1: key and nonce zero, block 0. Its first 32 octets become the next
         // key, the following ones are handed out.
         let block = hex::decode("da41597c5157488d7724e03fb8d84a376a43b8f41518a11cc387b669b2ee6586").unwrap();

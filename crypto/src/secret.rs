@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn equality_is_over_all_octets() {
+    fn equality_compares_all_bytes() {
         let secret = Secret::from_slice(b"abcd");
         assert_eq!(secret, Secret::from(b"abcd".to_vec()));
         for (at, bit) in (0..4).flat_map(|at| (0..8).map(move |bit| (at, bit))) {

@@ -106,7 +106,7 @@ proptest! {
     //= test IK-75
     //= test IK-76
     #[test]
-    fn both_sides_agree_once_it_is_quiet(seed in any::<u32>(), acts in proptest::collection::vec(act(), 1..120)) {
+    fn both_sides_converge_after_faults_end(seed in any::<u32>(), acts in proptest::collection::vec(act(), 1..120)) {
         let mut policy = policy();
         policy.connections[0].dpd_ms = 20_000; // liveness checks find SAs that only one side has
         let mut world = World::new(config(), policy, u64::from(seed));

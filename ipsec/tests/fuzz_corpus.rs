@@ -16,7 +16,7 @@ use std::path::Path;
 
 /// `PONTOON_WRITE_GOLDEN=1` writes the seeds that are missing.
 #[test]
-fn corpus_has_the_seeds_of_our_encoder() {
+fn corpus_contains_generated_seeds() {
     for (target, name, input) in seeds::all() {
         golden::same(&format!("../../fuzz/corpus/{target}/{name}"), &input);
     }
@@ -29,7 +29,7 @@ fn stored_corpus_causes_no_panic() {
 
 /// The targets share parsers, so an input for one may crash another.
 #[test]
-fn each_input_is_also_a_datagram_and_a_chain() {
+fn all_corpus_inputs_pass_datagram_and_chain_targets() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
     for (name, _) in entry::ALL {
         for file in std::fs::read_dir(corpus.join(name)).unwrap() {

@@ -20,12 +20,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn a_payload_parses_back(payload in arbitrary::payload()) {
+    fn payload_round_trips(payload in arbitrary::payload()) {
         prop_assert_eq!(Payload::parse(payload.kind(), &body(&payload)), Ok(Some(payload)));
     }
 
     #[test]
-    fn a_message_parses_back(header in arbitrary::header(), payloads in arbitrary::payloads()) {
+    fn message_round_trips(header in arbitrary::header(), payloads in arbitrary::payloads()) {
         let message = Message { header, payloads, encrypted: None };
         prop_assert_eq!(Message::parse(&message.emit()), Ok(message));
     }
@@ -33,7 +33,7 @@ proptest! {
     //= test IK-94
     //= test IK-95
     #[test]
-    fn a_sealed_message_opens_to_itself(
+    fn sealed_message_round_trips(
         header in arbitrary::header(),
         payloads in arbitrary::payloads(),
         which in 0..Protection::all().count(),
@@ -80,7 +80,7 @@ proptest! {
     }
 
     #[test]
-    fn octets_of_any_kind(octets in arbitrary::octets(0..400), first in 0u8..60) {
+    fn arbitrary_input_parses_without_panic(octets in arbitrary::octets(0..400), first in 0u8..60) {
         for port in [Port::Ike, Port::NatT] {
             let _ = classify(port, &octets);
         }

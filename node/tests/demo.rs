@@ -120,9 +120,9 @@ fn start_demo(test: &str, lines: usize) -> Option<(Child, BufReader<ChildStdout>
 }
 
 #[test]
-fn an_interrupted_demo_leaves_nothing() {
+fn interrupted_demo_cleans_up() {
     // The heading, the node, the client, an empty line, and the start of the download.
-    let Some((demo, _story, dir)) = start_demo("an_interrupted_demo_leaves_nothing", 5) else { return };
+    let Some((demo, _story, dir)) = start_demo("interrupted_demo_cleans_up", 5) else { return };
     assert!(dir.is_dir(), "the directory exists while the demo runs");
     let parts = descendants(demo.id());
     assert_eq!(parts.len(), 4, "machine, node, client and server");

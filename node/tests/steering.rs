@@ -120,8 +120,8 @@ fn conflicting_claim_is_counted_and_address_is_defended() {
 }
 
 #[test]
-fn routes_open_with_the_tun_and_stay_closed_without_it() {
-    in_test_env("routes_open_with_the_tun_and_stay_closed_without_it", async |_| {
+fn routes_use_tun_and_fail_closed_without_it() {
+    in_test_env("routes_use_tun_and_fail_closed_without_it", async |_| {
         let pools = [network("10.99.0.0/16"), network("2001:db8:99::/64")];
         let inner = ["10.99.1.1", "2001:db8:99::1"];
         // A default route, into which traffic would leak.

@@ -61,7 +61,7 @@ fn piped_output_has_no_colour() {
 }
 
 #[test]
-fn a_closed_pipe_is_success() {
+fn closed_pipe_exits_successfully() {
     let mut child = Command::new(env!("CARGO_BIN_EXE_pontoon"))
         .args(["completions", "zsh"])
         .stdout(Stdio::piped())

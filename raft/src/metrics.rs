@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn extremes_have_a_bucket() {
+    fn histogram_records_extreme_values() {
         let histogram = Histogram::default();
         histogram.record(Duration::ZERO);
         histogram.record(Duration::from_secs(10_000));

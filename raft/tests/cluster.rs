@@ -16,7 +16,7 @@ use raft::{Applied, ProposeError, Role};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-fn a_founder_leads_its_cluster_of_one() {
+fn founder_leads_single_node_cluster() {
     let dir = tempfile::tempdir().unwrap();
     runtime().block_on(async {
         let cluster = init_cluster(dir.path()).await;

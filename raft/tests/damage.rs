@@ -258,7 +258,7 @@ fn a_log_of_another_cluster_is_refused() {
 
 /// A crash while sled writes its own snapshot leaves a file that would prevent sled from opening.
 #[test]
-fn leftovers_of_sled_do_not_stop_a_start() {
+fn leftover_sled_files_do_not_prevent_startup() {
     let golden = golden(Engine::Sled);
     let result = open_damaged(&golden, &|dir| {
         fs::write(dir.join("log/snap.00000000000FFFFF.generating"), b"half").unwrap();

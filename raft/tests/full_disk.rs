@@ -14,7 +14,7 @@ use common::{init_cluster_with, runtime, serial};
 use raft::store::Engine;
 
 #[test]
-fn a_limit_on_files_ends_the_node_and_loses_nothing() {
+fn file_limit_stops_node_without_data_loss() {
     run_if_child();
     [Engine::Wal, Engine::Sled].into_iter().for_each(limit_files);
 }
@@ -31,7 +31,7 @@ fn limit_files(engine: Engine) {
 }
 
 #[test]
-fn a_full_disk_ends_the_node_and_loses_nothing() {
+fn full_disk_stops_node_without_data_loss() {
     [Engine::Wal, Engine::Sled].into_iter().for_each(fill_disk);
 }
 
@@ -46,9 +46,7 @@ fn fill_disk(engine: Engine) {
         .arg(&mount)
         .output();
     if !probe.as_ref().is_ok_and(|output| output.status.success()) {
-        println!(
-            "skipped a_full_disk_ends_the_node_and_loses_nothing: no user namespace with a tmpfs: {probe:?}"
-        );
+        println!("skipped full_disk_stops_node_without_data_loss: no user namespace with a tmpfs: {probe:?}");
         return;
     }
     // The tmpfs disappears with its namespace, so its contents are copied out at the end.
@@ -69,6 +67,6 @@ fn run(script: &str, dir: &Path, engine: Engine, wrapper: &[&str]) -> Output {
     words.extend(["sh", "-c", script]);
     let mut command = Command::new(words[0]);
     command.args(&words[1..]).arg(std::env::current_exe().unwrap());
-    let test = "a_limit_on_files_ends_the_node_and_loses_nothing";
+    let test = "file_limit_stops_node_without_data_loss";
     configure_child(&mut command, test, dir, engine).output().unwrap()
 }

@@ -21,7 +21,7 @@ use raft::store::Engine;
 use raft::store::identity::Phase;
 
 #[test]
-fn nothing_acknowledged_is_lost_by_kill_9() {
+fn acknowledged_writes_survive_sigkill() {
     if let Some(task) = ChildTask::from_env() {
         task.run();
     }
@@ -53,7 +53,7 @@ fn kill(engine: Engine, rounds: u64) {
                 std::thread::sleep(Duration::from_micros(200));
             }
         };
-        let test = "nothing_acknowledged_is_lost_by_kill_9";
+        let test = "acknowledged_writes_survive_sigkill";
         let ChildHistory { operations, acknowledged } =
             run_child(dir.path(), test, seed * 1_000_003 + round, moment);
         total.operations += operations.len();

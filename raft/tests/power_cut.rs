@@ -31,12 +31,12 @@ fn sync_names(disk: &Mounted) {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_with_the_power() {
+fn acknowledged_writes_survive_power_cut() {
     if let Some(order) = ChildTask::from_env() {
         order.run();
     }
     let _alone = serial();
-    let Some(disk) = mounted("nothing_acknowledged_is_lost_with_the_power") else { return };
+    let Some(disk) = mounted("acknowledged_writes_survive_power_cut") else { return };
     let mut rng = SeededRng::new(1);
     let mut model = create_log(&disk, Engine::Wal);
     let (mut acknowledged, mut operations) = (0, 0);
@@ -65,7 +65,7 @@ fn create_log(disk: &Mounted, engine: Engine) -> Model {
 /// Runs a child on the log until the power is cut, then restores the power.
 fn run_until_power_cut(disk: &Mounted, rng: &mut SeededRng) -> ChildHistory {
     disk.inject(DiskFault::Cut(1 + rng.u32() as usize % 40));
-    let test = "nothing_acknowledged_is_lost_with_the_power";
+    let test = "acknowledged_writes_survive_power_cut";
     let history = run_child(&disk.path(), test, rng.u64(), |child, _| {
         disk.wait_for_cut(|| child.try_wait().unwrap().is_some());
     });
@@ -74,10 +74,10 @@ fn run_until_power_cut(disk: &Mounted, rng: &mut SeededRng) -> ChildHistory {
 }
 
 #[test]
-fn a_failing_disk_ends_the_node_and_loses_nothing() {
+fn failing_disk_stops_node_without_data_loss() {
     run_if_child();
     let _alone = serial();
-    let Some(disk) = mounted("a_failing_disk_ends_the_node_and_loses_nothing") else { return };
+    let Some(disk) = mounted("failing_disk_stops_node_without_data_loss") else { return };
     let mut rng = SeededRng::new(2);
     runtime().block_on(async { init_cluster_with(&disk.path(), Engine::Wal).await.shutdown().await });
     sync_names(&disk);
@@ -101,7 +101,7 @@ fn a_failing_disk_ends_the_node_and_loses_nothing() {
 fn commit_until_exit(disk: &Mounted, engine: Engine, limit: Duration) -> Option<Output> {
     let output_file = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    configure_child(&mut command, "a_failing_disk_ends_the_node_and_loses_nothing", &disk.path(), engine);
+    configure_child(&mut command, "failing_disk_stops_node_without_data_loss", &disk.path(), engine);
     let mut child = command.stdout(output_file.reopen().unwrap()).stderr(Stdio::null()).spawn().unwrap();
     let started = Instant::now();
     let status = loop {

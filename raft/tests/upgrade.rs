@@ -60,7 +60,7 @@ fn too_old_binary_stops_and_leaves_data_intact() {
 
 /// The version is checked before any unsupported record of the snapshot is decoded.
 #[test]
-fn a_snapshot_of_a_later_version_is_refused_by_its_version() {
+fn newer_snapshot_is_refused_with_version_error() {
     let dir = tempfile::tempdir().unwrap();
     let mut state = runtime().block_on(async {
         let Opened::Uninitialized(uninitialized) = Cluster::open(options(dir.path())).await.unwrap() else {

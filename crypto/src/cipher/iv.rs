@@ -134,7 +134,7 @@ mod tests {
 
         //= test AL-2
         #[test]
-        fn the_counter_only_goes_up(epoch in 0..EPOCH_END, from in 0..COUNTER_END - 1_000, count in 2..1_000) {
+        fn iv_counter_only_increases(epoch in 0..EPOCH_END, from in 0..COUNTER_END - 1_000, count in 2..1_000) {
             let mut iv = EpochIv::new(epoch).unwrap();
             iv.skip_to(from);
             let taken: Vec<u64> = (0..count).map(|_| u64::from_be_bytes(iv.take().unwrap())).collect();

@@ -494,7 +494,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn both_stacks_make_the_same_octets_and_open_each_others(
+    fn both_backends_produce_identical_output_and_interoperate(
         protection in protections(),
         seed: u64,
         epoch in 0u32..1 << 24,
@@ -528,7 +528,7 @@ proptest! {
 
     //= test AL-2
     #[test]
-    fn no_two_messages_of_one_key_share_an_iv(
+    fn iv_is_unique_per_key(
         cipher in prop::sample::select(Cipher::ALL.into_iter().filter(|cipher| cipher.is_aead()).collect::<Vec<_>>()),
         epochs in prop::collection::hash_set(0u32..1 << 24, 2..5),
         messages in 1usize..20,
@@ -553,7 +553,7 @@ proptest! {
     }
 
     #[test]
-    fn no_octets_make_open_panic_or_succeed(
+    fn open_rejects_arbitrary_input_without_panic(
         protection in protections(),
         mut message in prop::collection::vec(any::<u8>(), 0..200),
         header in 0usize..210,

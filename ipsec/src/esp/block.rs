@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_grow_to_two_seconds_of_the_rate() {
+    fn blocks_grow_to_two_seconds_of_traffic() {
         let mut numbers = SeqAllocator::new();
         let (mut last, mut largest) = (FIRST_BLOCK, 0);
         numbers.grant(block(E1, 1, last), E1).unwrap();
@@ -208,7 +208,7 @@ mod tests {
     proptest! {
         //= test ES-9
         #[test]
-        fn no_number_comes_twice(steps in prop::collection::vec((0u8..3, 0u64..400, 0u64..400, 0u32..4), 0..60)) {
+        fn sequence_numbers_never_repeat(steps in prop::collection::vec((0u8..3, 0u64..400, 0u64..400, 0u32..4), 0..60)) {
             let mut numbers = SeqAllocator::new();
             let mut highest = 0;
             for (kind, a, b, epoch) in steps {

@@ -37,7 +37,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_difference_is_as_good_as_the_whole(mut octets in prop::array::uniform20(any::<u8>()), new: u16) {
+        fn incremental_update_matches_full_checksum(mut octets in prop::array::uniform20(any::<u8>()), new: u16) {
             octets[10..12].fill(0);
             octets[8] = 64; // A header is never all zero.
             let before = of(&octets);

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_follows_the_rate_of_the_peer() {
+    fn claim_size_follows_peer_packet_rate() {
         let mut claim = Claim::new();
         claim.raise(upto(16));
         let (mut number, mut requests) = (0, 0);

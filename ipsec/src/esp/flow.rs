@@ -244,7 +244,7 @@ mod tests {
 
     //= test ES-22
     #[test]
-    fn fragments_hide_their_ports() {
+    fn fragments_have_opaque_ports() {
         let v4 = |flags: u16, protocol: u8, payload: &[u8]| {
             let mut packet = ipv4("10.0.0.1", "10.0.0.2", protocol, payload);
             packet[6..8].copy_from_slice(&flags.to_be_bytes());
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stated_length_bounds_the_packet() {
+    fn ip_length_field_bounds_packet() {
         let v4 = ipv4("10.0.0.1", "10.0.0.2", protocol::UDP, &PORTS);
         let v6 = ipv6("2001:db8::1", "2001:db8::2", protocol::UDP, &PORTS);
         for whole in [&v4, &v6] {
@@ -301,7 +301,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_octets_are_read_without_a_panic(mut octets in prop::collection::vec(any::<u8>(), 0..120), six: bool) {
+        fn arbitrary_input_parses_without_panic(mut octets in prop::collection::vec(any::<u8>(), 0..120), six: bool) {
             if let Some(first) = octets.first_mut() {
                 *first = if six { 0x60 } else { 0x45 } | (*first & 0x0a);
             }

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_not_answered_with_errors() {
+    fn icmp_error_triggers_no_icmp_error() {
         let mut out = [0; ICMP_LEN_MAX];
         for (packet, answered, why) in [
             (ipv4("10.0.0.1", "10.0.0.2", 1, &[8, 0, 0, 0]), true, "an echo request"),

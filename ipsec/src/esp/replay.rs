@@ -176,7 +176,7 @@ mod tests {
 
     //= test ES-11
     #[test]
-    fn a_check_alone_changes_nothing() {
+    fn check_does_not_update_window() {
         let window = Window::new(false);
         let before = window.clone();
         assert!(window.check(EspSeq(7)).is_ok());
@@ -244,7 +244,7 @@ mod tests {
     proptest! {
         //= test ES-10
         #[test]
-        fn the_ring_behaves_like_a_set(
+        fn window_matches_reference_set(
             start in prop_oneof![Just(0u64), Just((1 << 32) - 3000), any::<u32>().prop_map(u64::from)],
             steps in prop::collection::vec(-3000i64..4000, 1..400),
         ) {

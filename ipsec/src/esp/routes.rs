@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_comes_first() {
+    fn longest_prefix_is_first_candidate() {
         let mut routes = Routes::default();
         for (child, selector) in
             ["0.0.0.0/0", "10.0.0.0/8", "10.9.0.7/32", "10.9.0.7/32", "::/0", "2001:db8::/32"]
@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_range_selects_what_it_holds(start: u32, size in 0u32..100_000, probe in -10i64..100_010) {
+        fn range_matches_exactly_its_addresses(start: u32, size in 0u32..100_000, probe in -10i64..100_010) {
             let end = start.saturating_add(size);
             let mut routes = Routes::default();
             let selector = Selector::addresses(IpAddr::V4(start.into()), IpAddr::V4(end.into()));

@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_octets_are_read_without_a_panic(octets in prop::collection::vec(any::<u8>(), 0..80), six: bool) {
+        fn arbitrary_input_parses_without_panic(octets in prop::collection::vec(any::<u8>(), 0..80), six: bool) {
             let head = if six { [2, 0] } else { [3, 4] };
             let octets = [&head[..], &octets].concat();
             let _ = (TooBig::of_ipv4(&octets), TooBig::of_ipv6(&octets));

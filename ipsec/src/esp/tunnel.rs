@@ -165,7 +165,7 @@ mod tests {
 
     //= test ES-19
     #[test]
-    fn figure_4_of_rfc_6040() {
+    fn ecn_decapsulation_matches_rfc_6040_figure_4() {
         use Ecn::{Ce, Ect0, Ect1, NotEct};
         for (inner, row) in [
             (NotEct, [Some(NotEct), Some(NotEct), Some(NotEct), None]),
@@ -186,7 +186,7 @@ mod tests {
     //= test ES-18
     //= test ES-19
     #[test]
-    fn a_mark_changes_two_bits_and_keeps_the_checksum_right() {
+    fn ecn_mark_changes_two_bits_and_updates_checksum() {
         for (source, destination) in [("10.0.0.1", "10.0.0.2"), ("2001:db8::1", "2001:db8::2")] {
             let mut packet = udp(source, destination, (1, 2), 10);
             let dscp = 0b1011_1000;

@@ -400,7 +400,7 @@ mod tests {
 
     //= test IK-6
     #[test]
-    fn lengths_are_checked_against_the_parent() {
+    fn payload_lengths_are_bounded_by_container() {
         assert_eq!(syntax(parse(41, "00000009 00004000")), PayloadType::NOTIFY);
         assert_eq!(syntax(parse(41, "00000003 00004000")), PayloadType::NOTIFY);
         assert_eq!(syntax(parse(41, "00000007 000040")), PayloadType::NOTIFY);
@@ -436,7 +436,7 @@ mod tests {
 
     //= test IK-9
     #[test]
-    fn encrypted_is_last_and_never_inside_itself() {
+    fn encrypted_payload_is_last_and_never_nested() {
         assert_eq!(syntax(parse(46, "00000004")), PayloadType::SK);
         assert_eq!(syntax(parse(53, "00000008 00010001")), PayloadType::SKF);
         let message = |first: u8, chain: &str| {

@@ -300,7 +300,7 @@ fn forged_fragments_do_not_disturb_reassembly() {
 //= test EX-1
 //= test IK-110
 #[test]
-fn a_repeated_request_gets_all_fragments_again_from_any_node() {
+fn retransmitted_request_gets_all_fragments_from_any_node() {
     let corp = Corp::new(Key::Rsa);
     let mut lab = Lab::with(corp.policy(|_| {}));
     let (mut client, auth) = fragments(&mut lab, &corp);
@@ -341,7 +341,7 @@ fn auth_survives_takeover_between_fragments() {
 /// Many peers send all fragments but one. Memory stays bounded, and a legitimate client still connects.
 //= test IK-108
 #[test]
-fn unfinished_messages_are_bounded_in_memory_and_time() {
+fn reassembly_is_bounded_in_memory_and_time() {
     let corp = Corp::new(Key::P256);
     let mut lab = Lab::with(corp.policy(|_| {}));
     let anna = corp.anna(Key::P256);

@@ -253,7 +253,7 @@ fn catch_up(lab: &mut Lab, client: &mut Client) {
 //= test EX-10
 //= test KE-6
 #[test]
-fn each_side_rekeys_each_kind() {
+fn either_side_rekeys_ike_and_child_sas() {
     for additional in [AdditionalKe::first(Group::MlKem768), three(), seven()] {
         let (mut lab, mut client) = connected(additional);
         for (ours, ike) in [(false, false), (false, true), (true, false), (true, true), (false, false)] {

@@ -136,7 +136,7 @@ fn mobike_works_with_certificate_and_password() {
 /// form.
 //= test IK-101
 #[test]
-fn packets_are_in_udp_only_behind_a_nat() {
+fn esp_is_udp_encapsulated_only_behind_nat() {
     let mut lab = Lab::new();
     let (mut client, first) = lab.client(client::Config { encapsulate: false, ..client_config("anna") });
     client.announce_mobike();
@@ -365,7 +365,7 @@ fn path_test_is_answered_without_moving() {
 //= test CL-34
 //= test IK-99
 #[test]
-fn packets_follow_a_new_mapping_and_requests_try_both() {
+fn esp_follows_new_nat_mapping_and_requests_try_both() {
     let (mut lab, mut client) = mobile();
     let (spi, path) = (lab.only().spi, lab.only().path);
     let mapped = SocketAddr::new(path.peer.ip(), 61_000);

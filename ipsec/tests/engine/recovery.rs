@@ -100,7 +100,7 @@ fn assert_recovered(lab: &Lab, client: &Client) {
 }
 
 #[test]
-fn finds_the_message_id_and_rekeys_everything() {
+fn recovery_finds_message_id_and_rekeys_all_sas() {
     for (lost, within_ms) in [(0, 0), (1, 0), (2, 300), (31, 300), (32, 2_000), (255, 2_000), (3_000, 15_000)]
     {
         let (mut lab, mut client) = connected();
@@ -426,7 +426,7 @@ fn creates_a_child_with_the_same_selectors_if_the_peer_has_rekeyed_it() {
 }
 
 #[test]
-fn our_own_connection_starts_again_with_initial_contact() {
+fn initiated_connection_restarts_with_initial_contact() {
     let keep = |_: &mut _, paris: &mut ipsec::policy::Gateway| {
         paris.connections[0].unique = ipsec::policy::Unique::Keep;
     };

@@ -18,7 +18,7 @@ fn connected() -> (Lab, Client) {
 //= test IK-73
 //= test IK-80
 #[test]
-fn each_side_rekeys_each_kind() {
+fn either_side_rekeys_ike_and_child_sas() {
     let (mut lab, mut client) = connected();
     for round in 0..20 {
         let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
@@ -172,7 +172,7 @@ fn lifetimes_trigger_rekeys() {
 
 /// The peer answers our rekey and then deletes the old Child SA. Its Delete overtakes its response.
 #[test]
-fn a_rekey_whose_child_is_gone_ends_with_no_child() {
+fn rekey_of_deleted_child_leaves_no_child() {
     let (mut lab, mut client) = connected();
     let record = lab.only();
     let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));

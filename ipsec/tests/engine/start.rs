@@ -408,7 +408,7 @@ fn closed_connection_restarts_by_start_policy() {
 
 /// A packet does not bypass the backoff after a failure; an administrator's request does.
 #[test]
-fn packets_wait_after_a_failure() {
+fn trapped_packets_respect_backoff_after_failure() {
     let wrong = Secret::from(b"not the shared secret".to_vec());
     let mut sites = Sites::with(Start::Trap, Start::None, |_, paris| paris.secrets[0].psk = wrong);
     let mut initiate = |after_ms, trigger, failures| {

@@ -117,7 +117,7 @@ fn next_owner_completes_transferred_half_open_sa() {
 }
 
 #[test]
-fn a_half_open_sa_that_failed_fails_the_same_way_under_the_next_owner() {
+fn failed_half_open_sa_fails_identically_after_takeover() {
     let mut lab = Lab::new();
     let mut config = client_config("anna");
     config.psk = crypto::Secret::from(b"not the shared secret".to_vec());

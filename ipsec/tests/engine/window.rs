@@ -42,7 +42,7 @@ fn ids_outside_the_window_are_dropped() {
 
 /// I3: no reply is sent before its commit, and a rejected one is never sent.
 #[test]
-fn a_reply_waits_for_its_commit() {
+fn response_is_sent_only_after_commit() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
     lab.hold = true;

@@ -185,7 +185,7 @@ mod tests {
     use crate::api::SnapshotProgress;
 
     #[test]
-    fn only_a_new_best_extends_the_wait() {
+    fn only_new_progress_extends_deadline() {
         let mut best = BestProgress::default();
         for (behind, received, advanced) in [
             (None, None, false),

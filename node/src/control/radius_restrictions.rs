@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_marked_revision_rejects() {
+    fn only_marked_revision_rejects_restrictions() {
         assert!(warns_only(&compile(&source(""), 1).unwrap()));
         assert!(!warns_only(&marked("")));
         let mut plain = GatewaySource { toml: "version = 1\n".into(), ..GatewaySource::default() };

@@ -137,7 +137,7 @@ async fn invalid_download_leaves_cache_unchanged() {
 /// The leader fetches from the server once; the other nodes copy from the leader.
 //= test RV-6
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_fetches_for_all() {
+async fn one_node_fetches_crl_for_cluster() {
     let root = Ca::root("corp");
     let (url, requests) = server(ok_response(&root.revoke(&[7], VALID_PERIOD)), false).await;
     let configuration = gateway(&root, &[&url]);

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mark_is_never_kept_inside_data_dir() {
+    fn high_water_mark_is_never_inside_data_dir() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path().canonicalize().unwrap();
         let (data, link) = (root.join("data"), root.join("link"));

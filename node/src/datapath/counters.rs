@@ -182,7 +182,7 @@ mod tests {
 
     /// The only label that two layers share, `empty`, means an empty datagram in both.
     #[test]
-    fn labels_of_all_layers_differ() {
+    fn labels_are_unique_across_layers() {
         let counters = Counters::default();
         let mut labels: Vec<_> = counters.drops().map(|(label, _)| label).collect();
         labels.sort_unstable();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_get_the_difference() {
+    fn export_adds_delta_since_previous_snapshot() {
         let (counters, metrics, mut previous) =
             (Counters::default(), Metrics::new(), CounterSnapshot::default());
         let mut drops = ipsec::esp::Drops::default();

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_never_shortened_nor_given_for_the_past() {
+    fn lease_is_never_shortened_or_extended_retroactively() {
         let lease = Lease::default();
         assert!(!lease.extend(Millis(60), Millis(60)));
         lease.extend(Millis(100), Millis(50));

@@ -287,7 +287,7 @@ fn packets_pass_both_ways() {
 
 //= test CL-44
 #[test]
-fn protocol_50_goes_through_its_own_socket() {
+fn raw_esp_uses_its_own_socket() {
     let mut env = TestWorker::serving(1_000);
     let packet = env.client_seals(&upstream(100));
     env.esp.deliver(Route { peer: address("198.51.100.9:0"), tos: 0 }, &packet);
@@ -422,7 +422,7 @@ fn packets_wait_for_sequence_numbers_in_order_until_timeout() {
 //= test CL-18
 //= test CL-48
 #[test]
-fn nothing_leaves_without_a_lease() {
+fn no_packet_is_sent_without_lease() {
     let mut env = TestWorker::serving(1_000);
     (env.lease, env.event_loop.core.lease) = LeaseSnapshot::until(Millis(2_000), Millis(1_000));
     env.inside.deliver(&downstream(1));

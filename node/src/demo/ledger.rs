@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_is_a_set(numbers in prop::collection::vec(0u64..40, 0..80)) {
+        fn interval_set_matches_btree_set(numbers in prop::collection::vec(0u64..40, 0..80)) {
             let (mut ours, mut std) = (IntervalSet::default(), std::collections::BTreeSet::new());
             for number in numbers {
                 prop_assert_eq!(ours.insert(number), std.insert(number));

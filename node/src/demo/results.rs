@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_failure_of_the_owner_there_is_no_gap() {
+    fn no_gap_is_reported_unless_owner_fails() {
         for failure in [Failure::None, Failure::Killed { node: "edge-2".into(), owned: false }] {
             let mut observed = successful_run();
             (observed.failure, observed.handover) = (failure, None);

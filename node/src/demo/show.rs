@@ -138,7 +138,7 @@ mod tests {
     use crate::config::units::grouped;
 
     #[test]
-    fn a_line_has_time_bar_and_amount() {
+    fn progress_line_shows_time_bar_and_bytes() {
         let at = Duration::from_millis(440);
         assert_eq!(
             line(at, 91 << 20, 256 << 20, "killing edge-1"),

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_held_back_until_the_gate_opens() {
+    fn server_withholds_tail_until_gate_opens() {
         let hold = 100_000;
         let (address, gate, server) = start(Content { octets: 200_000, seed: 1, hold });
         let arrived = Arc::new(AtomicU64::new(0));

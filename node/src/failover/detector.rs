@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspicion_was_false_when_the_same_process_is_heard_again() {
+    fn suspicion_is_false_if_same_incarnation_responds() {
         let mut detector = detector();
         advance(&mut detector, 100, 200, &[]);
         for (node, incarnation) in [(A, RUN), (B, Incarnation(8))] {

@@ -70,7 +70,7 @@ mod tests {
     use crate::failover::liveness::MemberStatus;
 
     #[test]
-    fn the_lowest_live_voter_is_first() {
+    fn lowest_live_voter_campaigns_first() {
         let signs = |peer_state| MemberStatus { state: peer_state, incarnation: Incarnation(1), applied: 0 };
         let nodes =
             [(1, PeerState::Silent), (4, PeerState::Alive), (6, PeerState::Alive), (9, PeerState::Alive)];

@@ -84,8 +84,8 @@ fn checksum_split_and_merge() {
 
 #[test]
 #[ignore = "a measurement"]
-fn through_sockets_and_a_device() {
-    in_namespace("through_sockets_and_a_device", || {
+fn measure_socket_and_tun_throughput() {
+    in_namespace("measure_socket_and_tun_throughput", || {
         for (name, run) in [("in runs of 45", 45), ("one by one", 1)] {
             let mut near = UdpSocket::open(SocketAddr::from(([127, 0, 0, 1], 4500))).unwrap();
             let mut far = UdpSocket::open(SocketAddr::from(([127, 0, 0, 1], 4501))).unwrap();

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_addresses_in_the_subnet() {
+    fn own_address_must_be_in_service_subnet() {
         for (service, prefix, own, fits) in [
             ("192.0.2.1", 24, "192.0.2.11", true),
             ("192.0.2.1", 24, "192.0.2.1", false),

@@ -376,7 +376,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_narrowest_counts_everywhere(
+        fn narrowest_range_wins_for_every_address(
             ranges in prop::collection::vec((0u32..60, 0u32..20), 0..8),
             address in 0u32..90,
         ) {

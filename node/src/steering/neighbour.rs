@@ -461,7 +461,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_frame_makes_hear_panic(
+        fn arbitrary_frame_parses_without_panic(
             kind in prop::sample::select(vec![ETHERTYPE_ARP, ETHERTYPE_IPV6, [0, 0]]),
             mut frame in prop::collection::vec(any::<u8>(), 0..120),
         ) {

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_defaults_fail_or_warn_by_what_the_node_needs() {
+    fn kernel_defaults_fail_or_warn_depending_on_configuration() {
         let config = |mode| {
             let side = || Side { device: "eth0".into(), addresses: Vec::new(), mode };
             Config {

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_of_distribution_defaults_forwards_nothing() {
+    fn distribution_defaults_disable_forwarding() {
         let unmet = |inner: &[IpAddr], on: &[(&str, u32)]| unmet(&config(), inner, Impact::Forwarding, on);
         let [eth1, tun, all] = [
             "net.ipv4.conf.eth1.forwarding",

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_passes_to_the_successor_in_one_change() {
+    fn voter_is_replaced_in_one_membership_change() {
         let mut world = World::new();
         let b = world.add("b", None);
         world.caught_up.insert(b);

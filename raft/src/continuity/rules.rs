@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn mark_counts_in_its_own_era_only() {
+    fn mark_applies_only_in_its_own_era() {
         let later = Some(LogId { term: first_term(7) + 1, node: 1, index: 9 });
         assert!(Integrity::Intact { era: 7 }.may_elect(later));
         assert!(!Integrity::Intact { era: 6 }.may_elect(later));
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn next_era_is_above_the_known_one_whatever_the_clock_says() {
+    fn next_era_exceeds_known_era_regardless_of_clock() {
         for (known, clock, expected) in [(0, 1_000, 1_000), (1_000, 1_000, 1_004), (5, u64::MAX, 9)] {
             assert_eq!(next_era(known, clock, 3), expected);
         }

@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_in_agrees_with_a_walk_of_all_leases() {
+    fn held_in_matches_scan_of_all_leases() {
         let (mut leases, peer) = (Leases::default(), Identity::parse("anna"));
         for first in ["10.99.0.0", "fd00:99::"] {
             let first: IpAddr = first.parse().unwrap();

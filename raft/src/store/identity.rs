@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_held_by_one_process() {
+    fn data_dir_is_locked_by_one_process() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::acquire(dir.path(), None).unwrap();
         let second = DataDir::acquire(dir.path(), None).unwrap_err();
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_without_an_identity_is_damage() {
+    fn log_without_identity_is_reported_as_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::acquire(dir.path(), None).unwrap();
         fs::create_dir(data_dir.file("log")).unwrap();

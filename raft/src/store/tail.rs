@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn purge_and_truncate_move_the_ends() {
+    fn purge_and_truncate_update_bounds() {
         let mut tail = Tail::new(Bounds::default(), 0);
         (0..10).for_each(|index| tail.push(entry(index)));
         tail.truncate(Some(id(6)));

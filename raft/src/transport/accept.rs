@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_host_cannot_take_all_handshakes() {
+    fn one_host_cannot_exhaust_handshake_slots() {
         let all = Arc::new(Handshakes::default());
         let host = |number: u8| IpAddr::from([10, 0, 0, number]);
         let begin =

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_raised_socket_is_the_same_socket() {
+    async fn socket_works_after_move_to_high_descriptor() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let listener = raise_listener(listener).unwrap();

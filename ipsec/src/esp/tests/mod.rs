@@ -194,7 +194,7 @@ proptest! {
     //= test ES-17
     //= test ES-21
     #[test]
-    fn what_is_sealed_opens_and_nothing_else_does(
+    fn only_unmodified_sealed_packets_open(
         which in 0usize..11, esn: bool, six: bool, payload in 0usize..1_500, flip: prop::sample::Index, bit in 0u8..8,
     ) {
         let protection = Protection::all().nth(which).unwrap();
@@ -221,7 +221,7 @@ proptest! {
 
     //= test ES-3
     #[test]
-    fn no_octets_make_it_panic(octets in prop::collection::vec(any::<u8>(), 0..200), known: bool) {
+    fn arbitrary_input_causes_no_panic(octets in prop::collection::vec(any::<u8>(), 0..200), known: bool) {
         let (mut us, _) = pair(gcm());
         let mut packet = octets;
         if known && packet.len() >= 4 {
@@ -236,7 +236,7 @@ proptest! {
 //= test ES-11
 //= test ES-12
 #[test]
-fn the_high_half_is_authenticated_though_not_sent() {
+fn esn_high_bits_are_authenticated_but_not_sent() {
     let protection = Protection::new(Cipher::AesGcm128, None).unwrap();
     for protection in [protection, Protection::new(Cipher::AesCbc128, Some(Integ::HmacSha256_128)).unwrap()] {
         let border = 1u64 << 32;
@@ -306,7 +306,7 @@ fn unknown_spi_is_reported_once_per_batch() {
 
 //= test ES-27
 #[test]
-fn a_failure_is_auditable() {
+fn integrity_failure_emits_audit_event() {
     let (mut us, mut peer) = pair(gcm());
     let mut packet = peer.seal(&up()).unwrap();
     packet[20] ^= 1;
@@ -323,7 +323,7 @@ fn a_failure_is_auditable() {
 //= test ES-15
 //= test ES-16
 #[test]
-fn packets_outside_the_selectors_do_not_pass() {
+fn packets_outside_selectors_are_dropped() {
     let (mut us, mut peer) = pair(gcm());
     for (inner, why) in [
         (udp("10.2.0.1", "10.9.0.7", (1, 2), 1), "not from our network"),

@@ -6,7 +6,7 @@ use super::*;
 
 //= test ES-9
 #[test]
-fn numbers_come_from_blocks_only() {
+fn sequence_numbers_come_only_from_blocks() {
     let mut us = Endpoint::new(path());
     let old = ChildRecord { block: block(Epoch(2), 1, 10_000), ..child(gcm(), 5) };
     us.install(old, path());
@@ -70,7 +70,7 @@ fn iv_and_sequence_number_never_repeat() {
 }
 
 #[test]
-fn a_window_outlives_a_new_epoch_and_a_record_update() {
+fn replay_window_survives_new_epoch_and_record_update() {
     let (mut us, mut peer) = pair(gcm());
     let packet = peer.seal(&up()).unwrap();
     us.open(&packet).unwrap();
@@ -138,7 +138,7 @@ fn inherited_edge_is_published_in_stats() {
 
 //= test CL-18
 #[test]
-fn nothing_passes_without_an_assignment() {
+fn unserved_segment_drops_all_packets() {
     let (mut us, mut peer) = pair(gcm());
     let packet = peer.seal(&up()).unwrap();
     us.table.unserve(SEGMENT);
@@ -250,7 +250,7 @@ fn make_before_break() {
 
 //= test IK-71
 #[test]
-fn the_newest_of_equals_and_the_longest_prefix_win() {
+fn outbound_lookup_prefers_longest_prefix_then_newest_sa() {
     let (mut us, _) = pair(gcm());
     let other = |spi: u32, at: u64, remote: &str| ChildRecord {
         spi_in: ChildSpi(spi),
@@ -366,7 +366,7 @@ proptest! {
     //= test ES-9
     //= test AL-2
     #[test]
-    fn stale_orders_make_no_number_and_no_iv_come_twice(steps in steps()) {
+    fn stale_commands_never_repeat_sequence_number_or_iv(steps in steps()) {
         let mut us = Endpoint { table: Table::new(), ..Endpoint::new(path()) };
         let mut rng = SeededRng::new(1);
         let (mut epoch, mut granted) = (Epoch(0), 0);

@@ -69,7 +69,7 @@ fn refused_step_discards_earlier_steps() {
 }
 
 #[test]
-fn a_successor_inherits_children_addresses_and_session() {
+fn rekeyed_ike_sa_inherits_children_addresses_and_session() {
     let record = IkeRecord { session: Some(samples::session()), ..samples::record(1) };
     let mut successor = samples::record(1);
     successor.spi = Spi(record.spi.0 + 1);
@@ -89,7 +89,7 @@ fn a_successor_inherits_children_addresses_and_session() {
 
 //= test RA-13
 #[test]
-fn only_a_session_can_be_limited() {
+fn session_limit_requires_radius_session() {
     let record = samples::record(1);
     let steps = vec![Step::LimitSession(Millis(5))];
     let refused = apply(&store(&[&record]), &change(&record, steps.clone()));

@@ -138,7 +138,7 @@ fn heartbeats_are_acknowledged_by_their_recipient() {
 }
 
 #[test]
-fn frames_reach_the_sink_of_their_kind() {
+fn frames_are_dispatched_by_kind() {
     let (_wires, [(a, _), (b, _)]) = two_meshes();
     let taken = Arc::new(Mutex::new(Vec::new()));
     let sink = taken.clone();

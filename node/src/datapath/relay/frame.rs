@@ -201,7 +201,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_octets_are_read_without_a_panic(frame in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_input_parses_without_panic(frame in prop::collection::vec(any::<u8>(), 0..64)) {
             if let Some(header) = Header::parse(&frame) {
                 let mut again = vec![0; header.emitted_len()];
                 header.emit(&mut again);

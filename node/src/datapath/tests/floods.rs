@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_flood_of_initiators_leaves_room_for_the_others() {
+fn ike_sa_init_flood_does_not_starve_other_traffic() {
     let mut env = TestWorker::serving(1_000);
     let initial = ike_message(0, 1);
     let aggregate = initial.repeat(60);
@@ -52,7 +52,7 @@ fn a_full_queue_delays_events_and_loses_none() {
 }
 
 #[test]
-fn a_flood_of_bad_packets_is_one_event() {
+fn flood_of_invalid_packets_emits_one_event() {
     let mut env = TestWorker::serving(1_000);
     for number in 0..50u8 {
         let mut packet = vec![number; 100];

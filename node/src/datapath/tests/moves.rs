@@ -122,7 +122,7 @@ fn migration_neither_loses_nor_duplicates_packets() {
 
 /// A node that has just joined may be given segments before its first lease, when it would discard their packets.
 #[test]
-fn the_next_owner_opens_only_with_a_lease() {
+fn move_target_confirms_open_only_with_lease() {
     let mut migration = Migration::new(false);
     migration.next.event_loop.core.lease = LeaseSnapshot::default();
     let (opened, mut reply) = oneshot::channel();

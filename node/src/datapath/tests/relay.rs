@@ -80,7 +80,7 @@ fn relay_dropped(env: &TestWorker, reason: RelayDrop) -> u64 {
 //= test CL-19
 //= test CL-44
 #[test]
-fn a_clients_packets_are_opened_by_the_owner_and_answered_by_it() {
+fn owner_decrypts_and_answers_relayed_packets() {
     let (mut wrong, socket) = wrong_node();
     let mut owner = TestWorker::serving(1_000);
     let (first, second) = (owner.client_seals(&upstream(100)), owner.client_seals(&upstream(200)));
@@ -126,7 +126,7 @@ fn relay_preserves_ecn_congestion_mark() {
 }
 
 #[test]
-fn ike_reaches_the_owner_with_the_addresses_of_the_client() {
+fn relayed_ike_keeps_client_addresses() {
     let (mut wrong, socket) = wrong_node();
     let mut owner = TestWorker::serving(1_000);
     // Initiator flag set, and no responder SPI yet.
@@ -167,7 +167,7 @@ fn inner_packet_is_relayed_to_owner_and_sent_to_client() {
 }
 
 #[test]
-fn the_longest_prefix_of_the_whole_cluster_decides() {
+fn relay_uses_longest_prefix_across_cluster() {
     let (mut wrong, socket) = wrong_node();
     let site = Spi(0x0800_0000_0000_0009);
     let wide = ChildRecord {

@@ -252,7 +252,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_control_data_makes_it_panic(
+        fn arbitrary_control_data_causes_no_panic(
             flags in prop::sample::select(vec![0, libc::MSG_TRUNC, libc::MSG_CTRUNC]), len in 0u32..70_000,
             control in prop::collection::vec(any::<u8>(), 0..CONTROL_LEN), stride: i32, small in 0i32..100, esp: bool,
         ) {

@@ -118,12 +118,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_word_by_word(octets in proptest::collection::vec(any::<u8>(), 0..2_000)) {
+        fn checksum_matches_word_by_word_reference(octets in proptest::collection::vec(any::<u8>(), 0..2_000)) {
             prop_assert_eq!(Sum::default().octets(&octets).checksum(), naive(&octets));
         }
 
         #[test]
-        fn can_be_added_in_parts(
+        fn checksum_can_be_summed_in_parts(
             octets in proptest::collection::vec(any::<u8>(), 0..600), at in 0usize..300, word: u16
         ) {
             let at = (2 * at).min(octets.len() & !1);

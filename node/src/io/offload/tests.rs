@@ -271,7 +271,7 @@ proptest! {
     }
 
     #[test]
-    fn no_header_makes_it_panic(
+    fn arbitrary_header_causes_no_panic(
         octets in prop::collection::vec(any::<u8>(), 0..300), first in prop::sample::select(vec![0x45u8, 0x46, 0x60]),
         len_right: bool, flags in 0u8..2, gso_type in 0u8..8, words in any::<[u16; 4]>(), small: bool,
     ) {

@@ -44,7 +44,7 @@ fn an_address_belongs_to_one_client_at_a_time() {
 }
 
 #[test]
-fn a_client_gets_its_address_again() {
+fn returning_client_gets_same_address() {
     let mut world = World::new();
     let pool = network("10.99.0.0/24");
     let alice = Identity::parse("alice");

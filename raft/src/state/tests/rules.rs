@@ -431,7 +431,7 @@ fn losing_served_segment_records_deposed_index() {
 }
 
 #[test]
-fn an_owner_is_not_removed() {
+fn segment_owner_cannot_be_removed() {
     let (mut world, b) = World::with_b();
     assert_eq!(world.apply_err(Command::RemoveMember { node: NodeId(999) }), Refusal::UnknownNode);
     world.apply_ok(assign(seg_at_epoch(1), b, RUN_B));

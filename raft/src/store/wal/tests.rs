@@ -125,7 +125,7 @@ fn purge_removes_obsolete_segments() {
 }
 
 #[test]
-fn a_missing_segment_is_damage_only_when_an_entry_is_missing() {
+fn missing_segment_is_an_error_only_if_entries_are_lost() {
     let fixture = Fixture::new();
     let log = fixture.open(Phase::Member).unwrap();
     (0..13).for_each(|index| append(&log, vec![entry(index, 1 << 20)]));
@@ -151,7 +151,7 @@ fn a_missing_segment_is_damage_only_when_an_entry_is_missing() {
 
 /// A torn tail was never acknowledged and is discarded. Invalid data before a valid frame is damage.
 #[test]
-fn only_the_end_of_the_log_may_be_unfinished() {
+fn only_log_tail_may_be_incomplete() {
     let fixture = Fixture::new();
     let log = fixture.open(Phase::Member).unwrap();
     (0..3).for_each(|index| append(&log, vec![entry(index, 2_000)]));
