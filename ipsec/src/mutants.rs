@@ -48,9 +48,9 @@ impl Mutant {
     /// Returns whether this fault is injected.
     #[cfg(feature = "mutants")]
     pub fn is_injected(self) -> bool {
-        static PLANTED: std::sync::LazyLock<Option<usize>> =
+        static INJECTED: std::sync::LazyLock<Option<usize>> =
             std::sync::LazyLock::new(|| std::env::var("PONTOON_MUTANT").ok()?.parse().ok());
-        *PLANTED == Some(self as usize)
+        *INJECTED == Some(self as usize)
     }
 
     /// Returns false: this build has no mutants.

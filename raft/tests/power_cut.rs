@@ -32,8 +32,8 @@ fn sync_names(disk: &Mounted) {
 
 #[test]
 fn acknowledged_writes_survive_power_cut() {
-    if let Some(order) = ChildTask::from_env() {
-        order.run();
+    if let Some(task) = ChildTask::from_env() {
+        task.run();
     }
     let _alone = serial();
     let Some(disk) = mounted("acknowledged_writes_survive_power_cut") else { return };

@@ -96,8 +96,8 @@ impl Client {
         let payloads = Payloads::default().with(Ke::new(group, private.public()));
         let header = sa.header(ExchangeType::IKE_INTERMEDIATE, sa.next_request(), false);
         let request = Message { header, payloads: payloads.clone(), encrypted: None };
-        let asked = RequestState::Exchange(Box::new(PendingIntermediate { first, private, request }));
-        match sa.request(header.exchange, payloads, asked, (&self.config.retransmit, now)) {
+        let sent = RequestState::Exchange(Box::new(PendingIntermediate { first, private, request }));
+        match sa.request(header.exchange, payloads, sent, (&self.config.retransmit, now)) {
             Some(octets) => {
                 self.send(&octets);
                 self.sas.push(sa);
@@ -127,9 +127,9 @@ impl Client {
         let old = self.sas.remove(at);
         let header = request.header;
         let response = Message { header: header.reply(), payloads: payloads.clone(), encrypted: None };
-        let (asked, answered) = (request.in_clear(), response.in_clear());
+        let (sent, received) = (request.in_clear(), response.in_clear());
         first.int_auth =
-            first.int_auth.with_exchange(old.suite.prf, &old.keys, header.message_id, &asked, &answered);
+            first.int_auth.with_exchange(old.suite.prf, &old.keys, header.message_id, &sent, &received);
         let nonces = Nonces { initiator: &first.nonce_i, responder: &first.nonce_r };
         let keys = keys::updated(&old.keys, old.suite, &shared, nonces, old.spi, old.peer_spi);
         let next = old.next_request();
@@ -163,9 +163,9 @@ impl Client {
             .ok_or("ADDITIONAL_KEY_EXCHANGE is missing")?;
         let private = PrivateKey::generate(group, rng);
         let payloads = Payloads::default().with(Ke::new(group, private.public())).with(link.clone());
-        let asked = RequestState::FollowUp(Box::new(PendingFollowUp { pending, private }));
+        let sent = RequestState::FollowUp(Box::new(PendingFollowUp { pending, private }));
         let retransmit = (&self.config.retransmit, now);
-        let octets = self.sas[at].request(ExchangeType::IKE_FOLLOWUP_KE, payloads, asked, retransmit);
+        let octets = self.sas[at].request(ExchangeType::IKE_FOLLOWUP_KE, payloads, sent, retransmit);
         self.send(&octets.ok_or("IKE SA exhausted")?);
         Ok(())
     }

@@ -115,8 +115,8 @@ impl Endpoint {
         }
         //= IK-15
         let ended = ctx.view.tombstone(spi).filter(|tombstone| {
-            let asked = !tombstone.octets.is_empty() && tombstone.message_id == header.message_id;
-            asked && ctx.utc.since(tombstone.at) < limits::TOMBSTONE_MS
+            let is_retransmission = !tombstone.octets.is_empty() && tombstone.message_id == header.message_id;
+            is_retransmission && ctx.utc.since(tombstone.at) < limits::TOMBSTONE_MS
         });
         if let Some(tombstone) = ended {
             return resend_reply(header, datagram, &tombstone.octets);

@@ -69,14 +69,14 @@ impl Endpoint {
         }
         let progress = read_progress(it.expected, it.failure, it.answer, it.eap)?;
         let (keys, int_auth) = (read_ike_keys(it.keys)?, IntAuth(it.int_auth));
-        let misfit = DecodeError("keys of the suite's lengths");
+        let length_error = DecodeError("keys of the suite's lengths");
         // Updates may be duplicated or reordered. Keep the sealer if the keys are unchanged: a second counter would
         // repeat IVs.
         if let Some(known) = self.half_open.get_mut(spi) {
             if known.progress.expected < progress.expected {
                 (known.progress, known.int_auth) = (progress, int_auth);
                 if known.keys != keys {
-                    known.set_keys(keys, self.guard.epoch, ctx).ok_or(misfit)?;
+                    known.set_keys(keys, self.guard.epoch, ctx).ok_or(length_error)?;
                 }
             }
             return Ok(());
@@ -84,7 +84,7 @@ impl Endpoint {
         let path: Path = need(it.path, "a path")?.try_into()?;
         let suite: IkeSuite = need(it.suite, "a suite")?.try_into()?;
         let made = sa::keys(&keys, suite.protection, Side::Peer, self.guard.epoch, ctx);
-        let (seal, open) = made.ok_or(misfit)?;
+        let (seal, open) = made.ok_or(length_error)?;
         let request = wire::Message::parse(&it.request).map_err(|_| DecodeError("an IKE_SA_INIT"))?;
         let key = (path.peer, sha256(&[&it.request]));
         let half_open = HalfOpen {

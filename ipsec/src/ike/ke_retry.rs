@@ -44,22 +44,22 @@ pub(super) fn requested_group(error: &Notify) -> Option<Group> {
     error.group().filter(|_| error.kind == NotifyType::INVALID_KE_PAYLOAD)?.group()
 }
 
-/// Returns the group to try for a Child SA after `error` refused a request with `asked`. `esp` holds the suites that we
+/// Returns the group to try for a Child SA after `error` refused a request with `sent_group`. `esp` holds the suites that we
 /// offer.
 pub(super) fn other_child_group(
     record: &IkeRecord,
     error: &Notify,
-    asked: Option<Group>,
+    sent_group: Option<Group>,
     esp: &[&EspProposal],
 ) -> Option<Group> {
     let other = match error.kind {
         // A peer that requires PFS cannot signal that in IKE_AUTH.
-        NotifyType::NO_PROPOSAL_CHOSEN if asked.is_none() => record.suite.group,
+        NotifyType::NO_PROPOSAL_CHOSEN if sent_group.is_none() => record.suite.group,
         _ => requested_group(error)?,
     };
     // The IKE SA's group already protects the Child SA's keys, so it is never a downgrade.
     let allowed = |suite: &&EspProposal| {
         negotiate::accepts_group(suite, other) || (suite.group.is_none() && other == record.suite.group)
     };
-    (Some(other) != asked && esp.iter().any(allowed)).then_some(other)
+    (Some(other) != sent_group && esp.iter().any(allowed)).then_some(other)
 }

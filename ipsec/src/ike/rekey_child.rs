@@ -79,8 +79,8 @@ impl Endpoint {
         let additional =
             if old.suite.group.is_some() { old.suite.additional } else { record.suite.additional };
         let wanted = (&esp[..], group, additional);
-        let (payloads, asked) = self.child_request(first, &old.name, wanted, selectors, ctx)?;
-        let NewChild { spi_in: new_spi_in, nonce, private, .. } = asked;
+        let (payloads, requested) = self.child_request(first, &old.name, wanted, selectors, ctx)?;
+        let NewChild { spi_in: new_spi_in, nonce, private, .. } = requested;
         let rekey =
             ChildRekey { old_spi_in: old.spi_in, new_spi_in, nonce, private, additional, collision: None };
         Some(OutgoingRequest {
@@ -153,8 +153,8 @@ impl Endpoint {
         let Some(sa) = self.sas.get_mut(&record.spi).filter(|_| old.phase == ChildPhase::Live) else {
             return conclusion;
         };
-        let asked = rekey.private.as_ref().map(|(group, _)| *group);
-        let other = other_child_group(record, error, asked, &rekey_suites(record, old, ctx));
+        let requested = rekey.private.as_ref().map(|(group, _)| *group);
+        let other = other_child_group(record, error, requested, &rekey_suites(record, old, ctx));
         if sa.child_ke.entry(old.name.clone()).or_default().refused(other) {
             sa.timers.enqueue(SaCommand::RekeyChild(record.spi, old.spi_in));
             return conclusion;
@@ -232,7 +232,7 @@ fn sa_from_response(
     let model = old.or_else(|| rekey.collision.as_ref().and_then(|(_, spi)| record.child(*spi)))?;
     let nonce_r = payloads.nonce().filter(|nonce| nonce.fits(record.suite.prf))?;
     let nonces = Nonces { initiator: &rekey.nonce, responder: &nonce_r.0 };
-    let asked = RequestedChild {
+    let requested = RequestedChild {
         name: &model.name,
         spi_in: rekey.new_spi_in,
         private: rekey.private.as_ref(),
@@ -241,5 +241,5 @@ fn sa_from_response(
         remote_ts: &model.remote_ts,
         replaces: old.map(|old| old.spi_in),
     };
-    child_from_response(record, &asked, nonces, payloads, ctx)
+    child_from_response(record, &requested, nonces, payloads, ctx)
 }

@@ -162,8 +162,8 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
     for record in lab.records.clone().values().filter(|it| it.phase == Phase::Established) {
         let client =
             clients.iter_mut().find(|it| it.children()[0].spi_out == record.children[0].spi_in).unwrap();
-        for order in [ClientCommand::RekeyChild(client.children()[0].spi_in), ClientCommand::RekeyIke] {
-            let rekey = lab.client_command(client, order);
+        for command in [ClientCommand::RekeyChild(client.children()[0].spi_in), ClientCommand::RekeyIke] {
+            let rekey = lab.client_command(client, command);
             lab.settle(client, rekey);
         }
     }

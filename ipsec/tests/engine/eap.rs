@@ -266,10 +266,14 @@ fn skipped_or_unexpected_step_fails_attempt() {
             let reply = send(&mut lab, &request);
             request = lab.client_handle(&mut client, &reply);
         }
-        let told = forge(&mut lab, &client, message_id, payloads);
-        assert!(told.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {told:?}");
+        let response = forge(&mut lab, &client, message_id, payloads);
+        assert!(response.has_notify(NotifyType::AUTHENTICATION_FAILED), "{what}: {response:?}");
         let in_eap = message_id < 5;
-        assert_eq!(told.eap().is_some_and(|eap| eap.code == EapCode::FAILURE), in_eap, "{what}: {told:?}");
+        assert_eq!(
+            response.eap().is_some_and(|eap| eap.code == EapCode::FAILURE),
+            in_eap,
+            "{what}: {response:?}"
+        );
         lab.settle(&mut client, request);
         assert!(!client.is_up() && lab.records.is_empty(), "{what}");
     }

@@ -65,8 +65,8 @@ fn tls_login_commits_only_after_last_request() {
             assert!(client.is_up(), "{version:?}: {:?} {:?}", client.ended(), lab.events);
             lab.assert_in_sync(&client);
             assert_eq!(lab.only().peer_id, Identity::parse(ANNA));
-            let asked = lab.client_command(&mut client, ClientCommand::RekeyIke);
-            lab.settle(&mut client, asked);
+            let requested = lab.client_command(&mut client, ClientCommand::RekeyIke);
+            lab.settle(&mut client, requested);
             lab.assert_in_sync(&client);
         }
     }
@@ -364,8 +364,8 @@ fn nak_falls_back_to_password() {
             MessageId(3),
             Payloads::default().with(nak),
         );
-        let asked = observed.eap().and_then(Eap::method).map(|(method, _)| method);
-        assert_eq!(asked, with_passwords.then_some(EapType::MSCHAPV2), "{observed:?}");
+        let requested = observed.eap().and_then(Eap::method).map(|(method, _)| method);
+        assert_eq!(requested, with_passwords.then_some(EapType::MSCHAPV2), "{observed:?}");
         assert_eq!(observed.has_notify(NotifyType::AUTHENTICATION_FAILED), !with_passwords);
     }
 }

@@ -36,8 +36,8 @@ fn eapol_test_derives_same_key() {
     {
         let corp = Corp::new(ours);
         let output = run(&corp, version);
-        let spoken = if version == Version::Tls12 { "TLSv1.2" } else { "TLSv1.3" };
-        assert!(output.contains(&format!("SSL: Using TLS version {spoken}")), "{version:?}:\n{output}");
+        let version_name = if version == Version::Tls12 { "TLSv1.2" } else { "TLSv1.3" };
+        assert!(output.contains(&format!("SSL: Using TLS version {version_name}")), "{version:?}:\n{output}");
         assert_eq!(output.lines().last(), Some("SUCCESS"), "{version:?}:\n{output}");
     }
 }

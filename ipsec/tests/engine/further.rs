@@ -335,9 +335,9 @@ fn rekey_collision_leaves_one_sa() {
             false => SaCommand::RekeyChild(record.spi, record.children[0].spi_in),
         });
         let child = client.children()[0].spi_in;
-        let order =
+        let command =
             if ike { client::ClientCommand::RekeyIke } else { client::ClientCommand::RekeyChild(child) };
-        let theirs = lab.client_command(&mut client, order);
+        let theirs = lab.client_command(&mut client, command);
         collide(&mut lab, &mut client, ours, theirs, seed % 2 == 0);
         catch_up(&mut lab, &mut client);
         lab.assert_in_sync(&client);
@@ -436,11 +436,11 @@ fn initiator_performs_additional_key_exchanges() {
     }
     for at_paris in [false, true] {
         let record = if at_paris { sites.paris.only() } else { sites.lyon.only() };
-        for order in
+        for command in
             [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
         {
             let lab = if at_paris { &mut sites.paris } else { &mut sites.lyon };
-            assert!(lab.engine(|endpoint, ctx| endpoint.command(order, ctx)));
+            assert!(lab.engine(|endpoint, ctx| endpoint.command(command, ctx)));
             sites.pass(0);
             sites.assert_one();
             assert_eq!(sites.lyon.only().children[0].suite.additional, three());

@@ -46,10 +46,10 @@ fn legacy_client_connects_and_rekeys_if_configured() {
     let mut client = lab.connect(old_client());
     for _ in 0..2 {
         let record = lab.only();
-        for order in
+        for command in
             [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
         {
-            let request = lab.command(order);
+            let request = lab.command(command);
             let answers = lab.client_handle(&mut client, &request);
             lab.settle(&mut client, answers);
             lab.assert_in_sync(&client);
@@ -76,10 +76,10 @@ fn modern_suites_are_preferred_to_legacy() {
         let record = lab.only();
         assert_eq!((record.suite.group, record.suite.prf), (better[0].group, better[0].prf));
         assert_eq!(record.children[0].suite.protection, modern_esp()[0].protection);
-        for order in
+        for command in
             [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
         {
-            let request = lab.command(order);
+            let request = lab.command(command);
             let answers = lab.client_handle(&mut client, &request);
             lab.settle(&mut client, answers);
         }

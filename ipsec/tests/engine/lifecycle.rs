@@ -166,16 +166,16 @@ fn terminate_closes_sa_with_request_outstanding() {
 fn command_is_retried_after_rejected_commit() {
     let mut lab = Lab::new();
     let mut client = lab.connect(client_config("anna"));
-    for order in [SaCommand::RekeyChild, SaCommand::TerminateChild] {
+    for command in [SaCommand::RekeyChild, SaCommand::TerminateChild] {
         let record = lab.only();
         let child = record.children[0].spi_in;
-        assert!(lab.engine(|endpoint, ctx| endpoint.command(order(record.spi, child), ctx)));
+        assert!(lab.engine(|endpoint, ctx| endpoint.command(command(record.spi, child), ctx)));
         let decided = lab.engine(|endpoint, ctx| endpoint.timeout(ctx));
         assert!(matches!(decided, Some(Action::Commit(_))), "{decided:?}");
         lab.engine(|endpoint, ctx| endpoint.refused(record.spi, ctx));
         let sent = lab.sleep(10_000);
         let answers = lab.client_handle(&mut client, &sent);
         lab.settle(&mut client, answers);
-        assert!(lab.only().child(child).is_none(), "{:?} was lost", order(record.spi, child));
+        assert!(lab.only().child(child).is_none(), "{:?} was lost", command(record.spi, child));
     }
 }

@@ -370,8 +370,8 @@ fn esp_follows_new_nat_mapping_and_requests_try_both() {
     let (spi, path) = (lab.only().spi, lab.only().path);
     let mapped = SocketAddr::new(path.peer.ip(), 61_000);
     let moved = Path { peer: mapped, ..path };
-    let verdict = lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, moved, ctx));
-    let Some(Action::Commit(decision)) = verdict else { panic!("{verdict:?}") };
+    let action = lab.engine(|endpoint, ctx| endpoint.peer_moved(spi, moved, ctx));
+    let Some(Action::Commit(decision)) = action else { panic!("{action:?}") };
     lab.commit(decision).unwrap();
     assert_eq!(destinations(&lab.only()), (path.peer, mapped));
     let to = |sent: &[Datagram]| sent.iter().map(|datagram| datagram.local).collect::<Vec<_>>();
@@ -415,8 +415,8 @@ fn move_during_peer_rekey_completes() {
     for rekey_ike in [true, false] {
         let (mut lab, mut client) = mobile();
         let child = client.children()[0].spi_in;
-        let order = if rekey_ike { ClientCommand::RekeyIke } else { ClientCommand::RekeyChild(child) };
-        let request = lab.client_command(&mut client, order);
+        let command = if rekey_ike { ClientCommand::RekeyIke } else { ClientCommand::RekeyChild(child) };
+        let request = lab.client_command(&mut client, command);
         let lost = lab.deliver(&request[0]);
         assert!(
             lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS))).is_empty(),

@@ -108,8 +108,8 @@ fn access_accept_admits_user_with_granted_attributes() {
         }
     }
 
-    let asked = lab.client_command(&mut client, ClientCommand::RekeyIke);
-    lab.settle(&mut client, asked);
+    let sent = lab.client_command(&mut client, ClientCommand::RekeyIke);
+    lab.settle(&mut client, sent);
     assert_eq!(lab.only().session, Some(session), "the new IKE SA inherits the session");
     assert!(lab.only().spi != record.spi);
 }
@@ -221,8 +221,8 @@ fn session_timeout_closes_sa() {
     assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(Millis(1_700_000_101_000)));
     lab.gateway.connections[0].dpd_ms = 0;
     assert!(lab.sleep(99_000).is_empty());
-    let asked = lab.client_command(&mut client, ClientCommand::RekeyIke);
-    lab.settle(&mut client, asked);
+    let sent = lab.client_command(&mut client, ClientCommand::RekeyIke);
+    lab.settle(&mut client, sent);
     lab.take_over();
     let spi = lab.only().spi;
     assert!(!lab.sleep(1_001).is_empty(), "the timeout survives a rekey and a takeover");
@@ -427,11 +427,11 @@ fn local_and_radius_users_coexist() {
     lab.gateway.connections.insert(0, ours.connections[0].clone());
     lab.gateway.connections[0].remote_id = ipsec::policy::IdPattern(ANNA.into());
     lab.gateway.connections[1].name = "company".into();
-    for (name, asked) in [(ANNA, 0), ("eva@example.org", 3)] {
+    for (name, sent) in [(ANNA, 0), ("eva@example.org", 3)] {
         let (mut client, first) = log_in(&mut lab, &corp, name, PASSWORD);
         settle(&mut lab, &mut server, &mut client, first);
         assert!(client.is_up(), "{name}: {:?} {:?}", client.ended(), reasons(&lab));
-        assert_eq!(server.requests.len(), asked, "{name}");
+        assert_eq!(server.requests.len(), sent, "{name}");
     }
 }
 
@@ -452,30 +452,30 @@ fn forged_or_unrelated_responses_are_dropped() {
     let long = Eap::new(EapCode::REQUEST, 5, EapType::IDENTITY, &[7; 600]);
     query.access.eap.clear();
     long.emit(&mut query.access.eap);
-    let asked = query.access.request(9, [3; 16], &secret).unwrap();
-    assert_eq!(value(asked.octets(), server::EAP_MESSAGE), query.access.eap);
+    let sent = query.access.request(9, [3; 16], &secret).unwrap();
+    assert_eq!(value(sent.octets(), server::EAP_MESSAGE), query.access.eap);
     let attributes = [(server::STATE, vec![1; 16]), (server::EAP_MESSAGE, query.access.eap.clone())];
-    let good = server::reply(asked.octets(), server::CHALLENGE, &attributes, &secret);
+    let good = server::reply(sent.octets(), server::CHALLENGE, &attributes, &secret);
     let challenge = AccessResponse::Challenge { eap: query.access.eap.clone(), state: Some(vec![1; 16]) };
-    assert_eq!(AccessResponse::from(&asked.open(&good).unwrap()), challenge);
+    assert_eq!(AccessResponse::from(&sent.open(&good).unwrap()), challenge);
     let padded = [&good[..], &[0; 9]].concat();
     assert_eq!(
-        AccessResponse::from(&asked.open(&padded).unwrap()),
+        AccessResponse::from(&sent.open(&padded).unwrap()),
         challenge,
         "octets beyond the Length field are ignored"
     );
 
     let other = query.access.request(9, [4; 16], &secret).unwrap();
-    let answer = |code, secret: &Secret| server::reply(asked.octets(), code, &attributes, secret);
+    let answer = |code, secret: &Secret| server::reply(sent.octets(), code, &attributes, secret);
     for (what, datagram, stray) in [
         ("another secret", answer(server::ACCEPT, &Secret::from_slice(b"guessed")), DiscardReason::Forged),
         (
             "no signature",
-            server::bare(asked.octets(), server::ACCEPT, &attributes, &secret),
+            server::bare(sent.octets(), server::ACCEPT, &attributes, &secret),
             DiscardReason::Unsigned,
         ),
         ("an accounting response", answer(5, &secret), DiscardReason::Unsolicited),
-        ("our own request", asked.octets().to_vec(), DiscardReason::Unsolicited),
+        ("our own request", sent.octets().to_vec(), DiscardReason::Unsolicited),
         (
             "to an earlier request",
             server::reply(other.octets(), server::ACCEPT, &[], &secret),
@@ -484,12 +484,12 @@ fn forged_or_unrelated_responses_are_dropped() {
         ("nothing", Vec::new(), DiscardReason::Malformed),
         ("cut short", good[..good.len() - 1].to_vec(), DiscardReason::Malformed),
     ] {
-        assert_eq!(asked.open(&datagram).map(|_| ()), Err(stray), "{what}");
+        assert_eq!(sent.open(&datagram).map(|_| ()), Err(stray), "{what}");
     }
     for at in 0..good.len() {
         let mut changed = good.clone();
         changed[at] ^= 0x40;
-        assert!(asked.open(&changed).is_err(), "octet {at}");
+        assert!(sent.open(&changed).is_err(), "octet {at}");
     }
     query.access.eap = vec![0; 4_000];
     assert!(query.access.request(9, [3; 16], &secret).is_err(), "the request is too long for a packet");

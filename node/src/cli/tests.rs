@@ -161,8 +161,8 @@ fn json_keys_are_stable() {
     assert_eq!(status["health"][0]["severity"], json!("warning"));
     assert_eq!(status["service_addresses"], json!(["192.0.2.1"]));
 
-    let lonely = api::Status { cluster: None, ..fake::status() };
-    assert_eq!(document(&lonely)["cluster"], Value::Null);
+    let uninitialized = api::Status { cluster: None, ..fake::status() };
+    assert_eq!(document(&uninitialized)["cluster"], Value::Null);
 
     let members = document(&fake::members());
     assert_eq!(

@@ -87,8 +87,9 @@ pub async fn until_drained(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
     let up = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let figures = stats::gather_from(up.keys().copied(), rpc, &wanted, left).await;
-        let announced = figures.iter().any(|(other, figures)| *other != node && figures.holds_addresses);
+        let responses = stats::gather_from(up.keys().copied(), rpc, &wanted, left).await;
+        let announced =
+            responses.iter().any(|(other, node_stats)| *other != node && node_stats.holds_addresses);
         if announced || Instant::now() >= deadline {
             return;
         }
@@ -148,15 +149,17 @@ pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId>
     if cluster.status().role != Role::Leader {
         return None;
     }
-    let figures = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
+    let responses = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
     let voters = cluster.status().voters;
     let is_eligible =
-        |other: &NodeId, figures: &Figures| *other != node && voters.contains(other) && !figures.deaf;
-    let others = figures.iter().filter(|(other, figures)| is_eligible(other, figures));
-    let (&heir, _) = others.max_by_key(|(_, figures)| figures.applied)?;
-    let requested = cluster.transfer_leader(heir).await;
-    requested.inspect_err(|error| tracing::warn!(%heir, %error, "leadership transfer failed")).ok()?;
-    Some(heir)
+        |other: &NodeId, node_stats: &Figures| *other != node && voters.contains(other) && !node_stats.deaf;
+    let others = responses.iter().filter(|(other, node_stats)| is_eligible(other, node_stats));
+    let (&transfer_target, _) = others.max_by_key(|(_, node_stats)| node_stats.applied)?;
+    let requested = cluster.transfer_leader(transfer_target).await;
+    requested
+        .inspect_err(|error| tracing::warn!(%transfer_target, %error, "leadership transfer failed"))
+        .ok()?;
+    Some(transfer_target)
 }
 
 /// Waits until another node leads. Until then the transfer target may need this node's entries and vote.

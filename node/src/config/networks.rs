@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn invalid_selectors_are_rejected() {
-        for (text, complaint) in [
+        for (text, expected_error) in [
             ("10.20.0.0/33", "is not a network"),
             ("2001:db8::/129", "is not a network"),
             ("10.10.0.5/24", "host bits set"),
@@ -235,9 +235,9 @@ mod tests {
         ] {
             match selector(text) {
                 Err((what, _)) => {
-                    assert!(what.contains(complaint) && !complaint.is_empty(), "{text}: {what}")
+                    assert!(what.contains(expected_error) && !expected_error.is_empty(), "{text}: {what}")
                 }
-                Ok(selector) => assert!(complaint.is_empty(), "{text} was read as {selector}"),
+                Ok(selector) => assert!(expected_error.is_empty(), "{text} was read as {selector}"),
             }
         }
         assert_eq!(network("10.10.0.5/24").unwrap_err().1, "did you mean 10.10.0.0/24?  or 10.10.0.5/32");

@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn invalid_proposals_are_rejected() {
-        for (text, in_ike, complaint) in [
+        for (text, in_ike, expected_error) in [
             ("aes256gcm16-ecp384", true, "no pseudo-random function"),
             ("aes256gcm16-prfsha384", true, "no key exchange"),
             ("prfsha384-ecp384", true, "no encryption"),
@@ -407,7 +407,7 @@ mod tests {
             ("aes256gcm16-prfsha384-x25519-ke1_mlkem", true, "is not a known algorithm"),
         ] {
             let (what, _) = if in_ike { ike(text).unwrap_err() } else { esp(text).unwrap_err() };
-            assert!(what.contains(complaint), "{text}: {what}");
+            assert!(what.contains(expected_error), "{text}: {what}");
         }
         assert_eq!(esp("aes256gmc16").unwrap_err().1, "did you mean aes256gcm16?");
     }

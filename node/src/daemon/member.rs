@@ -51,7 +51,7 @@ pub async fn start(
     ctx: NodeContext,
     me: NewMember,
     mailboxes: Mailboxes,
-    opener: FilterHandle,
+    filter: FilterHandle,
     failover_config: FailoverConfig,
     stop: watch::Receiver<bool>,
 ) -> Result<Incarnation, UserError> {
@@ -92,7 +92,7 @@ pub async fn start(
         ctx.worker.clone(),
         requests,
         ctx.migration_store.clone(),
-        opener,
+        filter,
         clock.clone(),
     );
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
@@ -106,8 +106,8 @@ pub async fn start(
         stop.clone(),
         run_placement(cluster.clone(), moves, peer_monitor, clock),
     );
-    let (asks, observe) = (ctx.rpc.clone(), ctx.observe.clone());
-    let time_sync = time_sync::run(cluster.clone(), asks, ctx.cluster_clock.clone(), observe, clocks);
+    let (rpc, observe) = (ctx.rpc.clone(), ctx.observe.clone());
+    let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
     actor::spawn_critical("clocks", stop.clone(), time_sync);
     actor::spawn_critical(
         "replay-marks",

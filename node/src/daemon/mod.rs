@@ -313,15 +313,15 @@ impl Daemon {
     async fn spawn_services(
         self: &Arc<Self>,
         mut steering: Steering,
-        ways: RouteManager,
+        route_manager: RouteManager,
         filter_requests: mpsc::Receiver<FilterRequest>,
         reports: Reports,
     ) -> Result<(), UserError> {
         let stop = || self.stop.subscribe();
         let (member, gateway) = (|| self.member.clone(), || self.gateway.clone());
-        let (observe, calendar) = (|| self.observe.clone(), || self.clock.clone());
-        let (worker, routes) = (|| self.worker.clone(), || self.mailboxes.clone());
-        actor::spawn_critical("router", stop(), dispatch::run(reports, routes(), observe()));
+        let (observe, cluster_clock) = (|| self.observe.clone(), || self.clock.clone());
+        let (worker, mailboxes) = (|| self.worker.clone(), || self.mailboxes.clone());
+        actor::spawn_critical("router", stop(), dispatch::run(reports, mailboxes(), observe()));
         if let Some(filter) = steering.take_filter() {
             actor::spawn_critical(
                 "sieve",
@@ -338,21 +338,21 @@ impl Daemon {
             member: member(),
             worker: worker(),
             gateway: gateway(),
-            routes: routes(),
+            mailboxes: mailboxes(),
             observe: observe(),
             is_up: self.steering_up.clone(),
         };
         actor::spawn_critical(
             "steering",
             stop(),
-            tasks::steering::run(steering, ways, host, context, stop()),
+            tasks::steering::run(steering, route_manager, host, context, stop()),
         );
         self.serve_forwarded();
         self.serve_session_timeouts();
         actor::spawn_critical(
             "radius",
             stop(),
-            dynamic::serve(self.clone(), gateway(), observe(), calendar()),
+            dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()),
         );
         for address in &self.config.outside.addresses {
             actor::spawn_critical("pmtu", stop(), pmtu::watch(member(), worker(), address.ip));
@@ -362,17 +362,17 @@ impl Daemon {
             stop(),
             tasks::config_monitor::run(member(), gateway(), observe()),
         );
-        let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), calendar(), routes());
+        let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
         actor::spawn_critical("revocations", stop(), crls);
         let context = HealthContext {
             member: member(),
             worker: worker(),
             links: self.links.clone(),
-            asks: self.rpc.clone(),
+            rpc: self.rpc.clone(),
             gateway: gateway(),
             replication: self.replication.clone(),
-            routes: routes(),
-            calendar: calendar(),
+            mailboxes: mailboxes(),
+            cluster_clock: cluster_clock(),
             observe: observe(),
         };
         actor::spawn_critical("health", stop(), health::run(context, self.config.data_dir.clone()));

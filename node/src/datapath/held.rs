@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn relayed_packets_are_not_deduplicated() {
-        let (mut held, _told) = opened();
+        let (mut held, _receiver) = opened();
         let header =
             Header { payload: RelayPayload::Inner, hops: 1, tos: 0, segment: SEGMENT, epoch: Epoch(3) };
         let mut frame = vec![0; header.emitted_len()];
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn held_packets_are_limited_by_size_and_age() {
-        let (mut held, _told) = opened();
+        let (mut held, _receiver) = opened();
         let packet = vec![0; 60_000];
         let kept = (0..).take_while(|_| held.hold(SEGMENT, RelayPayload::Inner, 0, &packet)).count();
         assert_eq!(kept, BYTES_MAX / (60_000 + INNER_LEN));

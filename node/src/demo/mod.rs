@@ -245,9 +245,9 @@ async fn keep_running(
     sandbox: Sandbox,
 ) -> Result<(), UserError> {
     let program = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("pontoon"));
-    let entrance = sandbox.nsenter_prefix(std::process::id());
+    let nsenter = sandbox.nsenter_prefix(std::process::id());
     show.print_line(&format!(
-        "\nRunning until Ctrl-C. In another terminal:\n  {entrance} {program} --socket \
+        "\nRunning until Ctrl-C. In another terminal:\n  {nsenter} {program} --socket \
          {run}/{first}.sock status\n  also try `sas --long`, `segments`, `events -f` and `members`, with \
          any node's socket",
         program = program.display(),

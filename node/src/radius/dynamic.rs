@@ -216,7 +216,7 @@ impl<S: Sessions> RequestHandler<S> {
     /// Executes a request. Returns the response and caches it for retransmissions.
     async fn execute(&self, demand: &DynamicRequest, radius: &Radius, local: IpAddr) -> Vec<u8> {
         let done = match &demand.command {
-            Ok(order) => self.apply(order, demand.at, radius, local).await,
+            Ok(command) => self.apply(command, demand.at, radius, local).await,
             Err(cause) => Err(*cause),
         };
         if !demand.unsupported.is_empty() {
@@ -227,8 +227,8 @@ impl<S: Sessions> RequestHandler<S> {
                 "RADIUS request refused: unsupported attributes"
             );
         }
-        let wish = demand.command.as_ref().ok().map(|order| order.action);
-        tracing::info!(radius = radius.name, ?wish, refused = ?done.err(), "RADIUS dynamic authorization request handled");
+        let action = demand.command.as_ref().ok().map(|command| command.action);
+        tracing::info!(radius = radius.name, ?action, refused = ?done.err(), "RADIUS dynamic authorization request handled");
         let answer = encode_response(demand, done);
         if let Some(seen) = self.lock().get_mut(&demand.authenticator()) {
             seen.response = Some(answer.clone());
@@ -240,24 +240,28 @@ impl<S: Sessions> RequestHandler<S> {
     //= RA-15
     async fn apply(
         &self,
-        order: &DynamicCommand,
+        command: &DynamicCommand,
         made_at: Option<Millis>,
         radius: &Radius,
         local: IpAddr,
     ) -> Result<(), Cause> {
-        let by_id = order.sessions.session.is_some();
-        if made_at.is_none() && !(by_id && order.action == DynamicAction::Disconnect) {
+        let by_id = command.sessions.session.is_some();
+        if made_at.is_none() && !(by_id && command.action == DynamicAction::Disconnect) {
             return Err(Cause::MissingAttribute);
         }
         let ours = self.gateway.load().addresses.clone();
-        if !order.sessions.gateway_addresses.iter().all(|address| *address == local || ours.contains(address))
+        if !command
+            .sessions
+            .gateway_addresses
+            .iter()
+            .all(|address| *address == local || ours.contains(address))
         {
             return Err(Cause::OtherGateway);
         }
         let found = self.sessions.find(&|record| {
             record.session.as_ref().is_some_and(|session| {
                 let existed = by_id || made_at.is_some_and(|at| session.since <= at.after(CLOCK_SKEW_MS));
-                session.radius == radius.name && existed && order.sessions.matches(record, session)
+                session.radius == radius.name && existed && command.sessions.matches(record, session)
             })
         });
         if found.is_empty() {
@@ -266,12 +270,12 @@ impl<S: Sessions> RequestHandler<S> {
         if found.iter().any(|(_, served)| !served) {
             return Err(Cause::ResourcesUnavailable);
         }
-        let each = found.iter().map(|(record, _)| self.apply_to_session(order.action, record.spi));
+        let each = found.iter().map(|(record, _)| self.apply_to_session(command.action, record.spi));
         join_all(each).await.into_iter().collect()
     }
 
-    async fn apply_to_session(&self, wish: DynamicAction, spi: Spi) -> Result<(), Cause> {
-        let (done, cause) = match wish {
+    async fn apply_to_session(&self, action: DynamicAction, spi: Spi) -> Result<(), Cause> {
+        let (done, cause) = match action {
             DynamicAction::Disconnect => (self.sessions.disconnect(spi).await, Cause::SessionNotRemovable),
             DynamicAction::SetTimeout(seconds) => {
                 let until = self.cluster_clock.utc().after(u64::from(seconds) * 1_000);
@@ -281,7 +285,7 @@ impl<S: Sessions> RequestHandler<S> {
         match done {
             Ok(()) => Ok(()),
             // The client has already disconnected.
-            Err(error) if error.exit == Exit::NotFound && wish == DynamicAction::Disconnect => Ok(()),
+            Err(error) if error.exit == Exit::NotFound && action == DynamicAction::Disconnect => Ok(()),
             Err(error) => {
                 tracing::warn!(%spi, why = error.why, "RADIUS dynamic authorization request failed: {}", error.what);
                 Err(cause)

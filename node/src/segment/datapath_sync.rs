@@ -47,7 +47,7 @@ impl SegmentActor {
 
     /// Returns the commands that sync the worker with one record. Returns none once the epoch has changed: a node that
     /// catches up applies that change in one batch with later entries, whose blocks it must not use or log.
-    pub(super) fn sync_record(&mut self, state: &State, spi: Spi) -> Vec<WorkerOrder> {
+    pub(super) fn sync_record(&mut self, state: &State, spi: Spi) -> Vec<WorkerCommand> {
         if !state.holds(&self.guard) {
             return Vec::new();
         }
@@ -69,7 +69,7 @@ impl SegmentActor {
             if state.find_child(child).is_none() {
                 self.installed.remove(&child);
                 self.context.checkpoints.forget(child);
-                commands.push(WorkerOrder::Remove { child });
+                commands.push(WorkerCommand::Remove { child });
             }
         }
         self.expect(spi, record.and_then(|record| record.requested_child()), &mut commands);
@@ -88,7 +88,7 @@ impl SegmentActor {
         state: &State,
         record: &IkeRecord,
         inherited: Option<&MigratedSegment>,
-        commands: &mut Vec<WorkerOrder>,
+        commands: &mut Vec<WorkerCommand>,
     ) {
         for child in
             self.admitted_children(record).iter().filter(|child| !state.stale().has_child(child.spi_in))
@@ -116,7 +116,7 @@ impl SegmentActor {
                 let Block { epoch, first, last } = child.block;
                 tracing::debug!(target: "pontoon::block", spi_out = %child.spi_out, %epoch, %first, %last, "block granted");
             }
-            commands.push(WorkerOrder::Install(Box::new(Install {
+            commands.push(WorkerCommand::Install(Box::new(Install {
                 ike: record.spi,
                 child: child.clone(),
                 path: record.path,
@@ -126,7 +126,7 @@ impl SegmentActor {
                 stats,
             })));
             if carried.is_some_and(|carried| carried.confirmed) {
-                commands.push(WorkerOrder::Confirm { child: child.spi_in });
+                commands.push(WorkerCommand::Confirm { child: child.spi_in });
             }
         }
     }
@@ -140,13 +140,13 @@ impl SegmentActor {
 
     /// Makes the worker hold packets for this Child SA until it is installed, since the peer may send before the
     /// commit.
-    pub(super) fn expect(&mut self, ike: Spi, child: Option<ChildSpi>, commands: &mut Vec<WorkerOrder>) {
+    pub(super) fn expect(&mut self, ike: Spi, child: Option<ChildSpi>, commands: &mut Vec<WorkerCommand>) {
         let previous = match child {
             Some(child) => self.expected.insert(ike, child),
             None => self.expected.remove(&ike),
         };
         if previous != child {
-            commands.push(WorkerOrder::Expect { ike, child });
+            commands.push(WorkerCommand::Expect { ike, child });
         }
     }
 

@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::cluster::rpc::Method;
-use crate::datapath::WorkerCommand as WorkerOrder;
+use crate::datapath::WorkerCommand;
 use crate::datapath::relay::Owner;
 use crate::io::clock::{Clock, SystemClock};
 
@@ -179,7 +179,7 @@ impl SegmentActor {
             waiting_move: None,
         };
         let state = actor.context.cluster.state();
-        let mut commands = vec![WorkerOrder::Serve { segment: guard.segment, epoch: guard.epoch }];
+        let mut commands = vec![WorkerCommand::Serve { segment: guard.segment, epoch: guard.epoch }];
         if state.holds(&guard) {
             for record in state.records_of(guard.segment) {
                 actor.reconcile(&state, record, Some(&migrated), &mut commands);
@@ -189,7 +189,7 @@ impl SegmentActor {
         }
         // Packets held for the segment are now processed against the installed SAs.
         let forwarded = migrated.forwarded.clone();
-        commands.push(WorkerOrder::Release { segment: guard.segment, forwarded });
+        commands.push(WorkerCommand::Release { segment: guard.segment, forwarded });
         actor.send_to_worker(commands).await;
         tracing::debug!(segment = %guard.segment, epoch = %guard.epoch, exact, "serving segment");
         actor.commit_peer_moves(&state, &migrated).await;
@@ -215,7 +215,7 @@ impl SegmentActor {
         let Some(next) = epoch.next() else { return };
         let next = Owner { node: Some(to), epoch: next };
         let (closed, result) = oneshot::channel();
-        self.send_to_worker(vec![WorkerOrder::Close { segment, next, closed }]).await;
+        self.send_to_worker(vec![WorkerCommand::Close { segment, next, closed }]).await;
         // No response means that the worker has stopped and the process is exiting.
         let Ok(closed) = result.await else { return };
         let ike = self.engine(|endpoint, ctx| endpoint.export(ctx));
@@ -362,7 +362,7 @@ impl SegmentActor {
             Action::Drop(reason) => self.context.observe.metrics().esp_dropped(reason.label(), 1),
             Action::Wait => {}
             Action::Send { datagrams, events } => {
-                self.send_to_worker(vec![WorkerOrder::Send(datagrams)]).await;
+                self.send_to_worker(vec![WorkerCommand::Send(datagrams)]).await;
                 ike_events::report_all(&self.context.observe, events, 0);
             }
             Action::Commit(decision) => self.commit(decision),
@@ -425,7 +425,7 @@ impl SegmentActor {
             CommitOutcome::Applied { index, datagrams } => {
                 self.context.observe.metrics().record_ike_reply_wait(started_at.elapsed());
                 let mut commands = self.sync_record(&self.context.cluster.state(), spi);
-                commands.push(WorkerOrder::Send(datagrams));
+                commands.push(WorkerCommand::Send(datagrams));
                 self.send_to_worker(commands).await;
                 self.engine(|endpoint, ctx| endpoint.committed(spi, ctx));
                 ike_events::report_all(&self.context.observe, events, index);
@@ -482,7 +482,7 @@ impl SegmentActor {
     }
 
     /// Sends commands to the worker. A stopped worker reports its own failure, which ends the process.
-    async fn send_to_worker(&self, commands: Vec<WorkerOrder>) {
+    async fn send_to_worker(&self, commands: Vec<WorkerCommand>) {
         if self.context.worker.send(self.guard.segment, commands).await.is_err() {
             tracing::debug!(segment = %self.guard.segment, "the packet worker has stopped");
         }

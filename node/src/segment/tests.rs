@@ -159,7 +159,7 @@ async fn worker_expects_requested_child_sa() {
     actor.expect(IKE, Some(requested), &mut commands);
     assert!(commands.is_empty(), "the command is sent only once");
     actor.expect(IKE, None, &mut commands);
-    assert!(matches!(commands[..], [WorkerOrder::Expect { ike: IKE, child: None }]));
+    assert!(matches!(commands[..], [WorkerCommand::Expect { ike: IKE, child: None }]));
     end(&context, &stop).await;
 }
 

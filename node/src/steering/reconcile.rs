@@ -53,9 +53,10 @@ impl Reconciler {
     }
 
     /// Runs one pass. A step that fails does not stop the others.
-    pub async fn reconcile(&mut self, ways: &mut RouteManager) -> ReconcileReport {
+    pub async fn reconcile(&mut self, routes: &mut RouteManager) -> ReconcileReport {
         let mut report = ReconcileReport::default();
-        let required = sysctl::required(&self.config, ways.networks().iter().map(|network| network.address));
+        let required =
+            sysctl::required(&self.config, routes.networks().iter().map(|network| network.address));
         for device in
             [&self.config.tun, &self.config.outside.device, &self.config.inside.device].map(String::clone)
         {
@@ -64,7 +65,7 @@ impl Reconciler {
         if let Err(error) = self.devices(&mut report).await {
             report.faults.push(error);
         }
-        match ways.repair().await {
+        match routes.repair().await {
             Ok(outcome) => {
                 if outcome.added > 0 {
                     tracing::warn!(routes = outcome.added, "routes were missing; restored them");

@@ -154,8 +154,8 @@ impl State {
                 }
                 Ok((Effect::Done, vec![Touched::Members]))
             }
-            Command::Unfence(pardon) => {
-                self.members.unfence(pardon)?;
+            Command::Unfence(unfence) => {
+                self.members.unfence(unfence)?;
                 Ok((Effect::Done, vec![Touched::Members]))
             }
             Command::Sa(change) => {

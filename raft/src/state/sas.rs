@@ -121,9 +121,9 @@ impl Sas {
         match step {
             Step::Establish(record) | Step::AddIke(record) => {
                 let replied = record.last_reply.as_ref().is_none_or(|last| last.message_id < record.expected);
-                let asked =
+                let requested =
                     record.outstanding.as_ref().is_none_or(|ours| ours.message_id < record.next_request);
-                if !replied || !asked {
+                if !replied || !requested {
                     return Err(Refusal::OutOfOrder);
                 }
                 if record.inner_addresses.len() > LEASES_PER_SA_MAX {

@@ -100,14 +100,14 @@ fn compare(env: &TestEnv, contenders: &[Contender], mode: Mode, extent: Extent) 
             let column = |value: fn(&Run) -> f64| Cell::spread(&own.iter().map(value).collect::<Vec<_>>());
             let ratios: Vec<f64> = base.map_or_else(Vec::new, |base| {
                 let pairs = own.iter().zip(&runs[base]);
-                pairs.map(|(a, b)| a.figures.cpu_s_per_gb() / b.figures.cpu_s_per_gb()).collect()
+                pairs.map(|(a, b)| a.cpu.cpu_s_per_gb() / b.cpu.cpu_s_per_gb()).collect()
             });
             table.row(vec![
                 Cell::Text(contender.to_string()),
                 if download { "server to client" } else { "client to server" }.into(),
                 column(|run| run.gbit_per_s),
-                column(|run| run.figures.cpu_s_per_gb()),
-                column(|run| run.figures.machine_cpu_s_per_gb()),
+                column(|run| run.cpu.cpu_s_per_gb()),
+                column(|run| run.cpu.machine_cpu_s_per_gb()),
                 column(|run| run.retransmits as f64),
                 Cell::spread(&ratios),
             ]);
@@ -119,20 +119,20 @@ fn compare(env: &TestEnv, contenders: &[Contender], mode: Mode, extent: Extent) 
 struct Run {
     gbit_per_s: f64,
     retransmits: u64,
-    figures: CpuUsage,
+    cpu: CpuUsage,
 }
 
 fn measure_run(env: &TestEnv, contender: &Contender, iperf: Iperf) -> Result<Run> {
     let Site { world, pid, .. } = &contender.site;
     let mut traffic = None;
-    let figures = measure(*pid, || {
+    let cpu = measure(*pid, || {
         let seen = iperf.run(&world.client, &world.server, SERVER.into(), &env.path(""))?;
         traffic = Some(seen);
         Ok(seen.bytes)
     })
     .context(contender)?;
     let traffic = traffic.context("nothing was measured")?;
-    Ok(Run { gbit_per_s: traffic.gbit_per_s(), retransmits: traffic.retransmits, figures })
+    Ok(Run { gbit_per_s: traffic.gbit_per_s(), retransmits: traffic.retransmits, cpu })
 }
 
 impl fmt::Display for Contender {

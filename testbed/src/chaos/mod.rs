@@ -37,7 +37,7 @@ use crate::fixtures::cluster::{ClusterFixture, InvariantCheck, of_client};
 use crate::fixtures::single_node::{Gateway, IKE};
 use crate::fixtures::tunnels::Tunnels;
 use crate::net::charon::{Charon, Settings};
-use crate::net::client::IKE as GUESTS_IKE;
+use crate::net::client::IKE as TEST_CLIENT_IKE;
 use crate::net::world::capture::SnapLen;
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::CliHandle;
@@ -139,7 +139,7 @@ struct Round {
 pub fn run(env: &TestEnv, plan: &Plan) -> Result {
     let plan = &plan.supported(env)?;
     env.note(format_args!("seed {}, load {}", plan.seed, plan.load.name()));
-    let ike = vec![IKE.to_owned(), GUESTS_IKE.to_owned()];
+    let ike = vec![IKE.to_owned(), TEST_CLIENT_IKE.to_owned()];
     let gateway = Gateway { ike, ..Gateway::default() };
     let own_clocks = plan.faults.iter().any(|nemesis| nemesis.skews_clocks());
     let (nodes, impairment_seed, build) = (plan.nodes, Some(plan.seed), plan.load.build());

@@ -254,7 +254,7 @@ pub struct Injection {
     pub down: Vec<Edge>,
     restore: Restore,
     starving: Option<CpuHog>,
-    strain: Option<DiskFaultGuard>,
+    disk_fault: Option<DiskFaultGuard>,
 }
 
 impl Injection {
@@ -265,7 +265,7 @@ impl Injection {
         rng: &mut dyn Rng,
     ) -> Result<Injection> {
         let all = shuffled(cluster.edges().collect(), rng);
-        let (mut isolated, mut down, mut starving, mut strain) = (Vec::new(), Vec::new(), None, None);
+        let (mut isolated, mut down, mut starving, mut disk_fault) = (Vec::new(), Vec::new(), None, None);
         let restore = Restore::prepare(nemesis, cluster, &all, roles.owner)?;
         let (started, started_us) = (Instant::now(), now_us());
         match nemesis {
@@ -338,14 +338,13 @@ impl Injection {
                 rate: Some(1_000_000),
                 ..Impairment::default()
             })?,
-            Nemesis::DiskSlow => strain = Some(cluster.inject_disk_fault(roles.leader, SLOW_DISK)?),
+            Nemesis::DiskSlow => disk_fault = Some(cluster.inject_disk_fault(roles.leader, SLOW_DISK)?),
             Nemesis::DiskFailing | Nemesis::DiskFull => {
                 down = vec![if rng.u32().is_multiple_of(2) { roles.owner } else { roles.leader }];
-                let trouble =
-                    if nemesis == Nemesis::DiskFailing { DiskFault::Fails } else { DiskFault::Full };
-                let strain = cluster.inject_disk_fault(down[0], trouble)?;
+                let fault = if nemesis == Nemesis::DiskFailing { DiskFault::Fails } else { DiskFault::Full };
+                let disk_fault = cluster.inject_disk_fault(down[0], fault)?;
                 cluster.wait_failure_exit(down[0])?;
-                strain.end()?;
+                disk_fault.end()?;
             }
             Nemesis::Clocks => {
                 for (edge, hours) in all.iter().zip([2, 1, -1, -2]) {
@@ -356,7 +355,7 @@ impl Injection {
                 let [killed, alone, slow, skewed] = [0, 1, 2, 3].map(|index| all[index]);
                 (down, isolated) = (vec![killed], vec![alone]);
                 cluster.set_clock_offset(skewed, 1)?;
-                strain = Some(cluster.inject_disk_fault(slow, SLOW_DISK)?);
+                disk_fault = Some(cluster.inject_disk_fault(slow, SLOW_DISK)?);
                 cluster.impair(LOSSY_PATH)?;
                 cluster.sever(&apart(&all, &isolated), &isolated)?;
                 cluster.kill(killed)?;
@@ -366,7 +365,7 @@ impl Injection {
                 down = vec![gone, wiped, killed, stopped];
                 cluster.leave(gone)?;
                 cluster.set_clock_offset(alone, 1)?;
-                strain = Some(cluster.inject_disk_fault(alone, SLOW_DISK)?);
+                disk_fault = Some(cluster.inject_disk_fault(alone, SLOW_DISK)?);
                 cluster.impair(LOSSY_PATH)?;
                 starving = Some(CpuHog::start(all.len())?);
                 let mut random_pause =
@@ -379,13 +378,13 @@ impl Injection {
                 cluster.sever(&apart(&all, &[alone]), &[])?;
             }
         }
-        Ok(Injection { nemesis, roles, started, started_us, isolated, down, restore, starving, strain })
+        Ok(Injection { nemesis, roles, started, started_us, isolated, down, restore, starving, disk_fault })
     }
 
     /// Removes the fault. Does not wait for the cluster to converge.
     pub fn end(&mut self, cluster: &mut Cluster) -> Result {
         self.starving = None;
-        self.strain.take().map_or(Ok(()), DiskFaultGuard::end)?;
+        self.disk_fault.take().map_or(Ok(()), DiskFaultGuard::end)?;
         if self.nemesis.skews_clocks() {
             cluster.edges().try_for_each(|edge| cluster.set_clock_offset(edge, 0))?;
         }
@@ -431,7 +430,7 @@ impl Injection {
             down,
             restore: Restore::default(),
             starving: None,
-            strain: None,
+            disk_fault: None,
         }
     }
 

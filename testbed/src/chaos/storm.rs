@@ -72,9 +72,9 @@ pub fn run_client(number: u64, mut rng: SeededRng, stop: &AtomicBool) -> Result<
     let mut all = StormStats::default();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("{TRANSIENT_PREFIX}-storm{number}");
-        let mut guest = TestClient::connect(&name, PSK, IMPAIRMENT, SeededRng::from_rng(&mut rng))?;
-        let completed = round(&mut guest)?;
-        let messages = guest.counters();
+        let mut test_client = TestClient::connect(&name, PSK, IMPAIRMENT, SeededRng::from_rng(&mut rng))?;
+        let completed = round(&mut test_client)?;
+        let messages = test_client.counters();
         all = all.merge(StormStats { rounds: completed.into(), given_up: (!completed).into(), messages });
         std::thread::sleep(ROUND_INTERVAL);
     }
@@ -82,21 +82,26 @@ pub fn run_client(number: u64, mut rng: SeededRng, stop: &AtomicBool) -> Result<
 }
 
 /// Runs one round. Returns false if a response timed out.
-fn round(guest: &mut TestClient) -> Result<bool> {
-    if !guest.run_until(TIMEOUT, |guest| guest.client().is_up())? {
+fn round(test_client: &mut TestClient) -> Result<bool> {
+    if !test_client.run_until(TIMEOUT, |test_client| test_client.client().is_up())? {
         return Ok(false);
     }
-    let child = guest.client().children().first().context("an established client has a Child SA")?.spi_in;
-    guest.command(ClientCommand::RekeyChild(child));
-    if !guest.run_until(TIMEOUT, |guest| guest.client().children().iter().all(|it| it.spi_in != child))? {
+    let child =
+        test_client.client().children().first().context("an established client has a Child SA")?.spi_in;
+    test_client.command(ClientCommand::RekeyChild(child));
+    if !test_client.run_until(TIMEOUT, |test_client| {
+        test_client.client().children().iter().all(|it| it.spi_in != child)
+    })? {
         return Ok(false);
     }
-    let ike = guest.client().ike_keys().next().context("an established client has an IKE SA")?.0;
-    guest.command(ClientCommand::RekeyIke);
+    let ike = test_client.client().ike_keys().next().context("an established client has an IKE SA")?.0;
+    test_client.command(ClientCommand::RekeyIke);
     // Wait until the old IKE SA is deleted too; otherwise the gateway keeps it for a while.
-    if !guest.run_until(TIMEOUT, |guest| guest.client().ike_keys().all(|(spi, ..)| spi != ike))? {
+    if !test_client
+        .run_until(TIMEOUT, |test_client| test_client.client().ike_keys().all(|(spi, ..)| spi != ike))?
+    {
         return Ok(false);
     }
-    guest.command(ClientCommand::Delete);
-    guest.run_until(TIMEOUT, |guest| guest.client().ended().is_some())
+    test_client.command(ClientCommand::Delete);
+    test_client.run_until(TIMEOUT, |test_client| test_client.client().ended().is_some())
 }

@@ -82,11 +82,11 @@ fn force_snapshots(cluster: &Cluster) -> Result {
 }
 
 fn shows_progress(cluster: &Cluster, member: Edge, joiner: Edge) -> Result {
-    for asked in [member, joiner] {
-        let row = member_row(cluster.node(asked), joiner)?;
+    for queried in [member, joiner] {
+        let row = member_row(cluster.node(queried), joiner)?;
         let (received, total) = (&row["snapshot"]["received_bytes"], &row["snapshot"]["total_bytes"]);
-        ensure!(received.as_u64() > Some(0) && received.as_u64() < total.as_u64(), "{asked} shows {row}");
-        ensure!(row["vote"] == "learner" && row["replicating"] == false, "{asked} shows {row}");
+        ensure!(received.as_u64() > Some(0) && received.as_u64() < total.as_u64(), "{queried} shows {row}");
+        ensure!(row["vote"] == "learner" && row["replicating"] == false, "{queried} shows {row}");
     }
     let text = health_text(cluster.node(joiner), "catching-up")?;
     ensure!(text.contains(" of 3.0 MB"), "the health text is: {text}");

@@ -118,11 +118,11 @@ fn leader_stops(env: &TestEnv) -> Result {
     let leader = cluster.leader()?;
     cluster.drain(leader)?;
     let others = cluster.edges().filter(|edge| *edge != leader);
-    let strains =
+    let disk_faults =
         others.map(|edge| cluster.inject_disk_fault(edge, SLOW_DISK)).collect::<Result<Vec<_>>>()?;
     ensure!(cluster.leader()? == leader, "rejected: {leader} lost leadership before it was stopped");
     stop_as_follower(&mut cluster, leader)?;
-    strains.into_iter().try_for_each(DiskFaultGuard::end)
+    disk_faults.into_iter().try_for_each(DiskFaultGuard::end)
 }
 
 /// Stops a node. If it is the leader, it must see a new leader before it exits.

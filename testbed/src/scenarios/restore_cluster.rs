@@ -158,7 +158,7 @@ struct Recorded {
 }
 
 struct Run<'a> {
-    bed: &'a TestEnv,
+    env: &'a TestEnv,
     capture: Capture,
     bridge: ClusterFixture,
 }
@@ -179,7 +179,7 @@ impl<'a> Run<'a> {
         bridge.client.load(connection)?;
         bridge.client.initiate(ALICE)?;
         bridge.ping()?;
-        Ok(Run { bed: env, capture, bridge })
+        Ok(Run { env, capture, bridge })
     }
 
     fn cluster(&self) -> &Cluster {
@@ -342,7 +342,7 @@ impl<'a> Run<'a> {
             .must_hold("I1")?;
         flows?;
         let took = probe.next_reply(since).context("no answer")?;
-        self.bed.note(format_args!("traffic flows {:.2} s after {event}", took.as_secs_f64()));
+        self.env.note(format_args!("traffic flows {:.2} s after {event}", took.as_secs_f64()));
         Ok(())
     }
 

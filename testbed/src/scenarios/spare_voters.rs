@@ -44,14 +44,14 @@ fn stalled_disk(env: &TestEnv) -> Result {
     }
     ensure!(lag_warnings(&cluster)? == warnings, "voter-lagging was raised or cleared under steady load");
 
-    let strain = cluster.inject_disk_fault(stalled, DiskFault::Slow(Duration::from_secs(600)))?;
+    let disk_fault = cluster.inject_disk_fault(stalled, DiskFault::Slow(Duration::from_secs(600)))?;
     eventually(TIMEOUT, || commit().and_then(|()| all_report(&cluster, stalled)))?;
     let other = cluster.edges().find(|edge| ![leader, stalled].contains(edge)).context("three nodes")?;
     let leave = cluster.node(other).cli(&["leave"])?;
     ensure!(leave.code == Some(6), "`leave` relies on {stalled}: {:?} {}", leave.code, leave.stderr);
     let drained = cluster.node(leader).json(&["drain", &other.to_string()])?;
     ensure!(drained["safe_to_stop"] == false, "`drain` relies on {stalled}: {drained}");
-    strain.end()?;
+    disk_fault.end()?;
     wait_spare(&cluster, 1)
 }
 

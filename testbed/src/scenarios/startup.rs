@@ -111,6 +111,6 @@ fn half_started(env: &TestEnv) -> Result {
     cluster.wait_balanced()
 }
 
-fn vote_of(cluster: &Cluster, asked: Edge, edge: Edge) -> Result<String> {
-    Ok(member_row(cluster.node(asked), edge)?["vote"].as_str().context("no vote")?.to_owned())
+fn vote_of(cluster: &Cluster, queried: Edge, edge: Edge) -> Result<String> {
+    Ok(member_row(cluster.node(queried), edge)?["vote"].as_str().context("no vote")?.to_owned())
 }

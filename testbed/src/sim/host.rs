@@ -248,12 +248,13 @@ impl Host {
         let (socket, mesh) = FakeOutside::new();
         let post = MeshSender { host: self.index, network: self.network.clone(), senders: Arc::default() };
         let rounds = RoundsSlot::default();
-        let employed = rounds.clone();
-        let employ: mesh::Spawner = Box::new(move |rounds, _| {
-            *employed.lock().unwrap_or_else(PoisonError::into_inner) = Some(rounds);
+        let spawned = rounds.clone();
+        let spawner: mesh::Spawner = Box::new(move |rounds, _| {
+            *spawned.lock().unwrap_or_else(PoisonError::into_inner) = Some(rounds);
             Ok(())
         });
-        let port = mesh::MeshPort::from_parts(self.address, Box::new(socket), Arc::new(post.clone()), employ);
+        let port =
+            mesh::MeshPort::from_parts(self.address, Box::new(socket), Arc::new(post.clone()), spawner);
 
         let (stop, progress) = (watch::Sender::new(false), Progress::default());
         let timing = super::profile::timing();

@@ -370,11 +370,11 @@ proptest! {
         let mut us = Endpoint { table: Table::new(), ..Endpoint::new(path()) };
         let mut rng = SeededRng::new(1);
         let (mut epoch, mut granted) = (Epoch(0), 0);
-        let (mut current, mut orders) = (block(Epoch(0), 1, 0), Vec::<TableCommand>::new());
+        let (mut current, mut commands) = (block(Epoch(0), 1, 0), Vec::<TableCommand>::new());
         let (mut ivs, mut numbers) = (std::collections::HashSet::new(), std::collections::HashSet::new());
         let mut blocks: Vec<Block> = Vec::new();
-        let obey = |us: &mut Endpoint, order: &TableCommand, rng: &mut SeededRng| {
-            let _ = match order {
+        let execute = |us: &mut Endpoint, command: &TableCommand, rng: &mut SeededRng| {
+            let _ = match command {
                 TableCommand::Serve(epoch) => us.table.serve(SEGMENT, *epoch),
                 TableCommand::Install(block) => {
                     let record = ChildRecord { block: *block, ..child(gcm(), 5) };
@@ -396,8 +396,8 @@ proptest! {
                     current.last = EspSeq(granted);
                     vec![TableCommand::Grant(current)]
                 }
-                Step::Repeat(which) if !orders.is_empty() => {
-                    vec![orders[which % orders.len()].clone()]
+                Step::Repeat(which) if !commands.is_empty() => {
+                    vec![commands[which % commands.len()].clone()]
                 }
                 Step::Remove => {
                     let _ = us.table.remove(OURS);
@@ -427,9 +427,9 @@ proptest! {
             if epoch > Epoch(0) {
                 blocks.push(current);
             }
-            for order in fresh {
-                obey(&mut us, &order, &mut rng);
-                orders.push(order);
+            for command in fresh {
+                execute(&mut us, &command, &mut rng);
+                commands.push(command);
             }
         }
     }

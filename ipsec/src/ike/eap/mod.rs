@@ -113,29 +113,30 @@ impl Endpoint {
         let half_open = self.half_open.get(header.spi_r).ok_or(DropReason::UnknownSpi)?;
         let eap = half_open.progress.eap.clone().ok_or(DropReason::Internal)?;
         let gateway = ctx.gateway;
-        let asked = match &eap.stage {
-            Stage::Radius(course) => course.identifier,
+        let request_id = match &eap.stage {
+            Stage::Radius(radius_state) => radius_state.identifier,
             _ => identifier(header).wrapping_sub(1),
         };
         let Some(connection) = gateway.connection(&eap.connection) else {
-            return self.fail(header, datagram, failure(asked), (None, "the connection was removed"));
+            return self.fail(header, datagram, failure(request_id), (None, "the connection was removed"));
         };
         if header.message_id.0 > EAP_ROUNDS_MAX {
-            return self.fail(header, datagram, failure(asked), (None, "too many EAP rounds"));
+            return self.fail(header, datagram, failure(request_id), (None, "too many EAP rounds"));
         }
-        let response = payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == asked);
+        let response =
+            payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == request_id);
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
             (Stage::Identity, Some((EapType::IDENTITY, name))) if let Some(message) = response => {
                 let own = radius::connection_for_user(half_open, datagram, connection, name, ctx);
                 match &own.remote_auth {
                     _ if eap.eap_only && !own.allows_eap_only() => {
                         let refused = (None, "the user's EAP method does not allow EAP-only authentication");
-                        self.fail(header, datagram, failure(asked), refused)
+                        self.fail(header, datagram, failure(request_id), refused)
                     }
                     Auth::Radius(radius) => self.forward_to_radius(
                         header,
                         datagram,
-                        (eap, RadiusState::new(radius, name, asked)),
+                        (eap, RadiusState::new(radius, name, request_id)),
                         message,
                         ctx,
                     ),
@@ -143,18 +144,18 @@ impl Endpoint {
                     _ => self.challenge(header, datagram, eap, connection),
                 }
             }
-            (Stage::Radius(course), Some(_)) if let Some(message) = response => {
-                self.forward_to_radius(header, datagram, (eap, course), message, ctx)
+            (Stage::Radius(radius_state), Some(_)) if let Some(message) = response => {
+                self.forward_to_radius(header, datagram, (eap, radius_state), message, ctx)
             }
-            (Stage::Tls(talk), Some((EapType::TLS, content))) => {
-                self.continue_tls(header, datagram, (eap, talk), (content, asked), ctx)
+            (Stage::Tls(session), Some((EapType::TLS, content))) => {
+                self.continue_tls(header, datagram, (eap, session), (content, request_id), ctx)
             }
             // The peer has no certificate; another connection may accept its password.
-            (Stage::Tls(talk), Some((EapType::NAK, wanted)))
-                if talk.is_fresh()
+            (Stage::Tls(session), Some((EapType::NAK, wanted)))
+                if session.is_fresh()
                     && !eap.eap_only
                     && wanted.contains(&EapType::MSCHAPV2.0)
-                    && accepts_password(half_open, datagram, connection, &talk.name, ctx) =>
+                    && accepts_password(half_open, datagram, connection, &session.name, ctx) =>
             {
                 self.challenge(header, datagram, eap, connection)
             }
@@ -167,12 +168,12 @@ impl Endpoint {
             (Stage::ResultAck(Some(user)), Some((EapType::MSCHAPV2, content)))
                 if Response::parse(content) == Ok(Response::Success) =>
             {
-                let answer = Payloads::default().with(wire::Eap::result(EapCode::SUCCESS, asked));
+                let answer = Payloads::default().with(wire::Eap::result(EapCode::SUCCESS, request_id));
                 let eap = Eap { stage: Stage::Auth(user), ..eap };
                 self.eap_step(header, datagram, answer, eap, ExchangeResult::Done)
             }
             // The failure was already reported when the password was checked.
-            (Stage::ResultAck(None), _) => self.end_attempt(header, datagram, failure(asked)),
+            (Stage::ResultAck(None), _) => self.end_attempt(header, datagram, failure(request_id)),
             (Stage::Auth(user), _) => {
                 let ended = authentication::after_eap(
                     half_open,
@@ -195,9 +196,11 @@ impl Endpoint {
             }
             (_, Some((EapType::NAK, _))) => {
                 let refused = (None, "the peer rejected the configured EAP method");
-                self.fail(header, datagram, failure(asked), refused)
+                self.fail(header, datagram, failure(request_id), refused)
             }
-            _ => self.fail(header, datagram, failure(asked), (None, "missing or unexpected EAP response")),
+            _ => {
+                self.fail(header, datagram, failure(request_id), (None, "missing or unexpected EAP response"))
+            }
         }
     }
 
@@ -354,7 +357,7 @@ fn verify_password<'a>(
     let password = known.unwrap_or(&dummy);
     let authenticator = &challenge(half_open);
     let challenges = Challenges { authenticator, peer: &answer.peer_challenge, user: answer.user() };
-    let right = ct_eq(&challenges.nt_response(password), &answer.nt_response);
+    let is_correct = ct_eq(&challenges.nt_response(password), &answer.nt_response);
 
     let (suite, address) = (&half_open.suite, datagram.peer.ip());
     let connection =
@@ -362,7 +365,7 @@ fn verify_password<'a>(
             .find(|connection| matches!(connection.remote_auth, Auth::Eap));
     let reason = match (known, connection) {
         (None, _) => "no password for this user",
-        _ if !right => "wrong password",
+        _ if !is_correct => "wrong password",
         (_, None) => "no connection for this user",
         (Some(password), Some(connection)) => {
             let key = session_key(password, &answer.nt_response);
@@ -397,8 +400,8 @@ fn unauthenticated() -> Payloads {
     Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED))
 }
 
-/// Builds the EAP-Failure that ends the attempt. `asked` is the identifier of the last EAP request.
-pub(super) fn failure(asked: u8) -> Payloads {
-    let failure = wire::Eap::result(EapCode::FAILURE, asked);
+/// Builds the EAP-Failure that ends the attempt. `request_id` is the identifier of the last EAP request.
+pub(super) fn failure(request_id: u8) -> Payloads {
+    let failure = wire::Eap::result(EapCode::FAILURE, request_id);
     Payloads::default().with(failure).with(Notify::bare(NotifyType::AUTHENTICATION_FAILED))
 }

@@ -232,8 +232,8 @@ impl Endpoint {
         let policy = connection.children.iter().find(|policy| policy.name == ours.child.name);
         let nonces = Nonces { initiator: &ours.child.nonce, responder: &ours.nonce_r };
         let made = policy.and_then(|policy| {
-            let asked = RequestedChild::new(&ours.child, policy);
-            keyed_child(record, &child_from_response(record, &asked, nonces, payloads, ctx)?)
+            let requested = RequestedChild::new(&ours.child, policy);
+            keyed_child(record, &child_from_response(record, &requested, nonces, payloads, ctx)?)
         });
         match made {
             Some(child) => {

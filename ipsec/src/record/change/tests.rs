@@ -21,14 +21,14 @@ fn apply(store: &Store, change: &Change) -> Result<Writes, Refusal> {
 #[test]
 fn second_change_on_same_revision_is_stale() {
     let record = samples::record(1);
-    let mut shelf = store(&[&record]);
+    let mut records = store(&[&record]);
     let first = change(&record, vec![Step::Responded { message_id: record.expected, octets: vec![1] }]);
     let second = change(&record, vec![Step::Responded { message_id: record.expected, octets: vec![2] }]);
-    let writes = apply(&shelf, &first).unwrap();
+    let writes = apply(&records, &first).unwrap();
     let written = writes[&record.spi].clone().unwrap();
     assert_eq!(written.revision, record.revision.next());
-    shelf.insert(record.spi, Arc::new(written));
-    assert_eq!(apply(&shelf, &second), Err(Refusal::Stale));
+    records.insert(record.spi, Arc::new(written));
+    assert_eq!(apply(&records, &second), Err(Refusal::Stale));
 }
 
 //= test IK-13
@@ -36,7 +36,7 @@ fn second_change_on_same_revision_is_stale() {
 #[test]
 fn message_ids_are_sequential_with_one_outstanding_request() {
     let record = samples::record(1);
-    let shelf = store(&[&record]);
+    let records = store(&[&record]);
     let request = |id| {
         Step::Requested(Box::new(Outstanding { message_id: id, octets: vec![7], purpose: Purpose::Liveness }))
     };
@@ -52,20 +52,20 @@ fn message_ids_are_sequential_with_one_outstanding_request() {
             Err(Refusal::OutOfOrder),
         ),
     ] {
-        assert_eq!(apply(&shelf, &change(&record, steps.clone())).map(|_| ()), result, "{steps:?}");
+        assert_eq!(apply(&records, &change(&record, steps.clone())).map(|_| ()), result, "{steps:?}");
     }
 }
 
 #[test]
 fn refused_step_discards_earlier_steps() {
     let record = samples::record(1);
-    let shelf = store(&[&record]);
+    let records = store(&[&record]);
     let steps = vec![
         Step::Responded { message_id: record.expected, octets: vec![1] },
         Step::RemoveChild { spi_in: ChildSpi(0x0100_ffff), why: CloseReason::PeerDeleted },
     ];
-    assert_eq!(apply(&shelf, &change(&record, steps)), Err(Refusal::NotFound));
-    assert_eq!(*shelf[&record.spi], record);
+    assert_eq!(apply(&records, &change(&record, steps)), Err(Refusal::NotFound));
+    assert_eq!(*records[&record.spi], record);
 }
 
 #[test]
@@ -76,9 +76,9 @@ fn rekeyed_ike_sa_inherits_children_addresses_and_session() {
     successor.children.clear();
     successor.inner_addresses.clear();
     successor.session = None;
-    let shelf = store(&[&record]);
+    let records = store(&[&record]);
     let steps = vec![Step::AddIke(Box::new(successor.clone())), Step::Inherit { by: successor.spi }];
-    let writes = apply(&shelf, &change(&record, steps)).unwrap();
+    let writes = apply(&records, &change(&record, steps)).unwrap();
     let (old, new) = (writes[&record.spi].as_ref().unwrap(), writes[&successor.spi].as_ref().unwrap());
     assert_eq!(old.phase, Phase::Replaced { successor: successor.spi });
     assert!(old.children.is_empty() && old.inner_addresses.is_empty() && old.session.is_none());
@@ -103,10 +103,10 @@ fn session_limit_requires_radius_session() {
 #[test]
 fn first_close_reason_is_kept() {
     let record = samples::record(1);
-    let shelf = store(&[&record]);
+    let records = store(&[&record]);
     let close = |why| Step::SetPhase(Phase::Closing { why });
     let writes =
-        apply(&shelf, &change(&record, vec![close(CloseReason::Expired), close(CloseReason::Terminated)]))
+        apply(&records, &change(&record, vec![close(CloseReason::Expired), close(CloseReason::Terminated)]))
             .unwrap();
     assert_eq!(writes[&record.spi].as_ref().unwrap().phase, Phase::Closing { why: CloseReason::Expired });
 }
@@ -114,14 +114,14 @@ fn first_close_reason_is_kept() {
 #[test]
 fn supersede_removes_silently_or_closes() {
     let (old, new) = (samples::record(1), samples::record(2));
-    let shelf = store(&[&old]);
+    let records = store(&[&old]);
     for (silently, remains) in [(true, false), (false, true)] {
         let mut establish = change(
             &new,
             vec![Step::Supersede { spi: old.spi, silently }, Step::Establish(Box::new(new.clone()))],
         );
         establish.revision = Revision(0);
-        let writes = apply(&shelf, &establish).unwrap();
+        let writes = apply(&records, &establish).unwrap();
         assert_eq!(writes[&old.spi].is_some(), remains);
         if let Some(old) = &writes[&old.spi] {
             assert_eq!(old.phase, Phase::Closing { why: CloseReason::Superseded });

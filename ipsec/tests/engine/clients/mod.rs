@@ -198,13 +198,13 @@ fn run_session(lab: &mut Lab, client: &mut Client, profile: &Profile) {
         let ike = client.ike_keys().last().unwrap().0;
         let mut due =
             |spi: u64, after| after > 0 && minute - *first_seen.entry(spi).or_insert(minute) >= after;
-        for (order, due) in [
+        for (command, due) in [
             (ClientCommand::RekeyChild(child), due(child.0.into(), profile.rekeys.0)),
             (ClientCommand::RekeyIke, due(ike.0, profile.rekeys.1)),
         ] {
             if due {
-                let asked = lab.client_command(client, order);
-                lab.settle(client, asked);
+                let request = lab.client_command(client, command);
+                lab.settle(client, request);
             }
         }
         if minute % TAKEOVER_EVERY_MINUTES == 0 {

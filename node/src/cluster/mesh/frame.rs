@@ -152,9 +152,9 @@ mod tests {
         for len in 0..OVERHEAD {
             assert!(incoming.open(&mut vec![0; len]).is_err(), "{len}");
         }
-        let mut strange = frame(b"");
-        strange[SESSION] = Kind::ALL.len() as u8;
-        assert_eq!(incoming.open(&mut strange), Err(MeshDrop::Malformed));
+        let mut invalid = frame(b"");
+        invalid[SESSION] = Kind::ALL.len() as u8;
+        assert_eq!(incoming.open(&mut invalid), Err(MeshDrop::Malformed));
         assert_eq!(session_of(&[0; 7]), None);
     }
 

@@ -115,13 +115,13 @@ impl CurrentGateway {
         let Some(revision) = state.configuration().map(|newest| newest.revision) else { return };
         let mut selected_for = self.0.selected_for.lock().unwrap_or_else(PoisonError::into_inner);
         let Selection { revision: seen, mut gateway, .. } = self.0.selection.borrow().clone();
-        let circumstances = (self.0.host.load_full(), conflicts::members(state));
+        let environment = (self.0.host.load_full(), conflicts::members(state));
         if revision < seen
-            || revision == seen && (revision == gateway.revision || circumstances == *selected_for)
+            || revision == seen && (revision == gateway.revision || environment == *selected_for)
         {
             return;
         }
-        *selected_for = circumstances;
+        *selected_for = environment;
         let (host, members) = &*selected_for;
         let (selected, mut reasons) = (gateway.revision, None);
         for configuration in state.history().rev().take_while(|it| it.revision > selected) {

@@ -67,9 +67,9 @@ impl Daemon {
 
         let (mut exit, mut problems) = (Exit::TimedOut, Vec::new());
         let (mut upgraded, mut has_older) = (BTreeSet::new(), false);
-        for (&node, figures) in confirmed.iter().chain(&late) {
+        for (&node, node_stats) in confirmed.iter().chain(&late) {
             let name = name_of(&state, node).unwrap_or_default();
-            match (figures.enforced_revision, &figures.config_problem) {
+            match (node_stats.enforced_revision, &node_stats.config_problem) {
                 (Some(enforced), _) if enforced >= revision => {
                     upgraded.insert(node);
                 }
@@ -144,11 +144,13 @@ fn new_conflicts(
 ) -> Vec<String> {
     let members = conflicts::members(state);
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (&node, figures) in nodes {
-        let host = figures.host().unwrap_or_default();
+    for (&node, node_stats) in nodes {
+        let host = node_stats.host().unwrap_or_default();
         let of = |gateway| -> BTreeSet<Conflict> {
-            let older =
-                figures.enforced_revision.is_none().then(|| conflicts::conflicts_of_older_release(gateway));
+            let older = node_stats
+                .enforced_revision
+                .is_none()
+                .then(|| conflicts::conflicts_of_older_release(gateway));
             conflicts::conflicts(gateway, &host, &members)
                 .into_iter()
                 .chain(older.unwrap_or_default())

@@ -63,9 +63,10 @@ impl Daemon {
                     if let Event::IkeStartFailed { connection: failed, notify, why, .. } = &stamped.event
                         && *failed == connection
                     {
-                        let told = notify.as_ref().map_or(String::new(), |notify| format!(": {notify}"));
+                        let notify_suffix =
+                            notify.as_ref().map_or(String::new(), |notify| format!(": {notify}"));
                         return Err(UserError::failed(format!("cannot establish {connection}"))
-                            .why(format!("{why}{told}"))
+                            .why(format!("{why}{notify_suffix}"))
                             .hint("pontoon events"));
                     }
                 }

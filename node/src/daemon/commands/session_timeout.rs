@@ -83,9 +83,9 @@ impl Daemon {
         until: Millis,
     ) -> ControlResult<Option<raft::state::NodeId>> {
         let cluster = self.member()?;
-        let order = |record: &IkeRecord, _| SaCommand::SetSessionEnd(record.spi, until);
+        let command = |record: &IkeRecord, _| SaCommand::SetSessionEnd(record.spi, until);
         let limited = async {
-            match self.send_and_await_commit(SaRef::Ike(spi), order).await? {
+            match self.send_and_await_commit(SaRef::Ike(spi), command).await? {
                 Dispatched::Remote(owner) => Ok(Some(owner)),
                 Dispatched::Local(_) => {
                     // The commit just observed may have been another change to this IKE SA.

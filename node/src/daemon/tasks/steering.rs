@@ -45,7 +45,7 @@ pub struct SteeringContext {
     pub member: MemberWatch,
     pub worker: DatapathHandle,
     pub gateway: CurrentGateway,
-    pub routes: Mailboxes,
+    pub mailboxes: Mailboxes,
     pub observe: Observe,
     /// Set while steering works and the host is not impaired; readiness depends on it.
     pub is_up: Arc<AtomicBool>,
@@ -109,7 +109,7 @@ impl AddressTask<'_> {
             let wait = self.step().await;
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = self.context.routes.address_moved() => {}
+                () = self.context.mailboxes.address_moved() => {}
                 () = self.steering.devices_changed() => {}
             }
         }
@@ -133,7 +133,7 @@ impl AddressTask<'_> {
             }
         };
         self.context.is_up.store(done.is_ok() && !*self.impaired.borrow(), Ordering::Relaxed);
-        self.context.routes.set_holds_addresses(self.steering.announce_stats().is_some());
+        self.context.mailboxes.set_holds_addresses(self.steering.announce_stats().is_some());
         self.check_host();
         wait
     }
@@ -162,7 +162,7 @@ impl AddressTask<'_> {
     }
 
     fn serves_segment_0(&self) -> bool {
-        self.context.routes.get(Segment(0)).is_some()
+        self.context.mailboxes.get(Segment(0)).is_some()
     }
 
     fn is_alone(&self) -> bool {

@@ -123,9 +123,9 @@ impl History {
                 Command::SetDraining { node, draining: all[usize::from(variant) % 3] }
             }
             (7, _) => {
-                let standing =
+                let generation =
                     self.world.state.members().get(node).map_or(0, |member| member.fence_generation);
-                Command::Unfence(Unfence { node, fence_generation: standing + u64::from(variant < 192) })
+                Command::Unfence(Unfence { node, fence_generation: generation + u64::from(variant < 192) })
             }
             (20, _) => {
                 let suffrage = if variant < 128 { Suffrage::Learner } else { Suffrage::Voter };

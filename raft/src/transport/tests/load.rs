@@ -22,9 +22,9 @@ fn a_busy_control_plane_delays_no_heartbeat() {
         while started.elapsed() < DURATION {
             let vote = Vote { term: 0, node: 0, committed: false };
             let request = Request::PreVote(RequestVote { vote, last: None, transfer: false, marked: false });
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             link.call(request, Duration::from_secs(5)).await.unwrap();
-            took.push(asked.elapsed());
+            took.push(sent_at.elapsed());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         took.sort();

@@ -64,8 +64,8 @@ impl Membership {
             NEW_NODE if state.replaced && !self.is_enabled(Rule::FreshId) => granted(node) || granted(LEAVER),
             _ => granted(node),
         };
-        let asked = |node: &Node| set.contains(*node) || !self.is_enabled(Rule::VotersGrantFence);
-        (0..super::state::NODES).filter(asked).filter(|&node| counts(node)).count() >= set.majority()
+        let is_queried = |node: &Node| set.contains(*node) || !self.is_enabled(Rule::VotersGrantFence);
+        (0..super::state::NODES).filter(is_queried).filter(|&node| counts(node)).count() >= set.majority()
     }
 
     /// Returns whether `node` takes part. A node that is a voter in no entry is never asked.

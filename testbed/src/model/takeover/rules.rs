@@ -48,8 +48,8 @@ impl Takeover {
             let leads = process.leads || self.is_enabled(Rule::LeaseFromMajority);
             leads && process.fence_grants.iter().any(|fence| self.is_usable(fence, node, members))
         };
-        let asked = if self.is_enabled(Rule::OwnFenceIgnored) { VOTERS[0]..NODES } else { OWNER..NODES };
-        let count = asked.filter(|&node| fenced(node)).count();
+        let queried = if self.is_enabled(Rule::OwnFenceIgnored) { VOTERS[0]..NODES } else { OWNER..NODES };
+        let count = queried.filter(|&node| fenced(node)).count();
         // If the leader alone grants leases, its own fence grant is enough.
         let enough = if self.is_enabled(Rule::LeaseFromMajority) { NODES / 2 + 1 } else { 1 };
         count >= enough

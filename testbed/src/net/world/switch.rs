@@ -380,13 +380,13 @@ impl FrameOutcome {
             leaves += Duration::from_secs_f64(len as f64 / rate.max(1) as f64);
             *free = leaves;
         }
-        let comes = |share: f64| {
+        let arrival = |share: f64| {
             let at = leaves + impairment.delay + impairment.jitter.mul_f64(share);
             (at > now).then_some(at)
         };
-        let mut all = vec![comes(first)];
+        let mut all = vec![arrival(first)];
         if duplicated < impairment.duplicated {
-            all.push(comes(second));
+            all.push(arrival(second));
         }
         let bits = (len - ETHERNET_LEN) * 8;
         let bit = (place * bits as f64) as usize;

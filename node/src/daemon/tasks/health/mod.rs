@@ -49,11 +49,11 @@ pub struct HealthContext {
     pub member: MemberWatch,
     pub worker: DatapathHandle,
     pub links: TlsLinks,
-    pub asks: Rpc,
+    pub rpc: Rpc,
     pub gateway: CurrentGateway,
     pub replication: ReplicationMonitor,
-    pub routes: Mailboxes,
-    pub calendar: ClusterClock,
+    pub mailboxes: Mailboxes,
+    pub cluster_clock: ClusterClock,
     pub observe: Observe,
 }
 
@@ -89,7 +89,7 @@ async fn watch(context: &HealthContext) {
             format!("{waits} packets waited for sequence numbers")
         });
         load.check(observe, context.gateway.load().revision, Instant::now());
-        let mailboxes = Segment::all().filter_map(|segment| context.routes.get(segment));
+        let mailboxes = Segment::all().filter_map(|segment| context.mailboxes.get(segment));
         metrics.queue_length(Queue::Ike, mailboxes.map(|mailbox| mailbox.len()).sum());
         match context.member.get() {
             Some(cluster) => checker.check(context, &cluster).await,
@@ -115,9 +115,9 @@ impl HealthChecker {
     async fn check(&mut self, context: &HealthContext, cluster: &Cluster) {
         let digest = self.checks.is_multiple_of(DIGEST_EVERY);
         self.checks = self.checks.wrapping_add(1);
-        let HealthContext { asks, gateway, replication, .. } = context;
+        let HealthContext { rpc, gateway, replication, .. } = context;
         let wanted = Wanted { digest, ..Wanted::default() };
-        let overview = Overview::gather(cluster, asks, gateway, replication, &wanted).await;
+        let overview = Overview::gather(cluster, rpc, gateway, replication, &wanted).await;
         self.check_peers(context, &overview, digest);
         let raft = cluster.status();
         self.update_metrics(context.observe.metrics(), cluster, &raft);
@@ -229,13 +229,13 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     let (observe, state) = (&context.observe, cluster.state());
     observe.clear(HealthCode::NotMember);
     crate::daemon::restore::check_health(observe, cluster);
-    let expelled = leave::is_removed(cluster, &context.links.peers().borrow());
-    observe.check(HealthCode::Removed, expelled, || "the cluster has removed this node");
+    let removed = leave::is_removed(cluster, &context.links.peers().borrow());
+    observe.check(HealthCode::Removed, removed, || "the cluster has removed this node");
     observe.check(HealthCode::NoLeader, raft.leader.is_none(), || "no leader is known");
     let unconfigured = state.configuration().is_none();
     observe.check(HealthCode::NoConfig, unconfigured, || "no gateway configuration has been applied");
     let gateway = context.gateway.load();
-    certificates::check(observe, &gateway, context.calendar.utc());
+    certificates::check(observe, &gateway, context.cluster_clock.utc());
     pools::check(observe, &gateway, &state);
     if !radius_restrictions::warns_only(&gateway) {
         observe.clear(HealthCode::RadiusUnenforced);

@@ -104,10 +104,10 @@ impl Cluster {
     /// Partitions `island` from the other nodes on the link network, in both directions, until `heal`. The smaller side
     /// counts as absent.
     pub fn partition(&mut self, island: &[Edge]) -> Result {
-        let mainland: Vec<Edge> = self.edges().filter(|edge| !island.contains(edge)).collect();
-        let pairs = island.iter().flat_map(|&one| mainland.iter().map(move |&other| (one, other)));
+        let others: Vec<Edge> = self.edges().filter(|edge| !island.contains(edge)).collect();
+        let pairs = island.iter().flat_map(|&one| others.iter().map(move |&other| (one, other)));
         let paths: Vec<_> = pairs.flat_map(|(one, other)| [(one, other), (other, one)]).collect();
-        self.sever(&paths, if island.len() < mainland.len() { island } else { &mainland })
+        self.sever(&paths, if island.len() < others.len() { island } else { &others })
     }
 
     /// Drops all link traffic from the first node of each pair to the second, until `heal`. Nodes in `lost` count as
