@@ -115,7 +115,7 @@ pub async fn start(
         lease_ms: timing.lease_ms,
     };
     actor::spawn_critical("takeover", stop.clone(), takeovers.run());
-    actor::spawn_critical("succession", stop.clone(), election::run(cluster, peer_monitor.clone()));
+    actor::spawn_critical("election", stop.clone(), election::run(cluster, peer_monitor.clone()));
     actor::spawn_critical("links-watch", stop.clone(), peer_monitor.clone().follow_links(links.peers()));
     actor::spawn_critical(
         "detour",
@@ -130,8 +130,12 @@ pub async fn start(
         mesh.clone(),
         ctx.monitor.clone(),
     );
-    actor::spawn_critical("mirrored-marks", stop.clone(), checkpoints);
-    actor::spawn_critical("lifeline", stop.clone(), export_metrics(ctx.observe.clone(), mesh, peer_monitor));
+    actor::spawn_critical("checkpoint-sync", stop.clone(), checkpoints);
+    actor::spawn_critical(
+        "failover-metrics",
+        stop.clone(),
+        export_metrics(ctx.observe.clone(), mesh, peer_monitor),
+    );
     Ok(())
 }
 

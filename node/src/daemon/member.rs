@@ -85,7 +85,7 @@ pub async fn start(
     failover::start(&ctx, incarnation, failover_config, &stop)
         .await
         .map_err(|error| UserError::failed("cannot send datagrams to the other nodes").why(error))?;
-    let (requests, request_rx) = Mailbox::new("roster", supervisor::REQUEST_QUEUE_LEN);
+    let (requests, request_rx) = Mailbox::new("supervisor", supervisor::REQUEST_QUEUE_LEN);
     let moves = Migrator::new(
         cluster.clone(),
         ctx.rpc.clone(),
@@ -98,9 +98,9 @@ pub async fn start(
     half_open_sync::register_handler(&ctx.rpc, ctx.migration_store.clone());
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);
-    actor::spawn_critical("roster", stop.clone(), supervisor.run(applied, request_rx));
+    actor::spawn_critical("supervisor", stop.clone(), supervisor.run(applied, request_rx));
     let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone());
-    actor::spawn_critical("whereabouts", stop.clone(), owner_sync);
+    actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
     actor::spawn_critical(
         "placement",
         stop.clone(),
@@ -108,14 +108,14 @@ pub async fn start(
     );
     let (rpc, observe) = (ctx.rpc.clone(), ctx.observe.clone());
     let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
-    actor::spawn_critical("clocks", stop.clone(), time_sync);
+    actor::spawn_critical("time-sync", stop.clone(), time_sync);
     actor::spawn_critical(
-        "replay-marks",
+        "checkpoint-writer",
         stop.clone(),
         ctx.checkpoints.clone().run_writer(cluster.clone(), ctx.worker.clone()),
     );
     // Last: this marks the node as started.
-    actor::spawn_critical("votes", stop.clone(), cluster.follow_members());
+    actor::spawn_critical("membership", stop.clone(), cluster.follow_members());
     Ok(incarnation)
 }
 

@@ -321,10 +321,10 @@ impl Daemon {
         let (member, gateway) = (|| self.member.clone(), || self.gateway.clone());
         let (observe, cluster_clock) = (|| self.observe.clone(), || self.clock.clone());
         let (worker, mailboxes) = (|| self.worker.clone(), || self.mailboxes.clone());
-        actor::spawn_critical("router", stop(), dispatch::run(reports, mailboxes(), observe()));
+        actor::spawn_critical("dispatch", stop(), dispatch::run(reports, mailboxes(), observe()));
         if let Some(filter) = steering.take_filter() {
             actor::spawn_critical(
-                "sieve",
+                "filter-sync",
                 stop(),
                 filter_sync::run(filter, member(), gateway(), observe(), filter_requests),
             );
@@ -363,7 +363,7 @@ impl Daemon {
             tasks::config_monitor::run(member(), gateway(), observe()),
         );
         let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
-        actor::spawn_critical("revocations", stop(), crls);
+        actor::spawn_critical("crl", stop(), crls);
         let context = HealthContext {
             member: member(),
             worker: worker(),
