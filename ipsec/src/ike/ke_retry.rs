@@ -5,6 +5,9 @@
 //!                                            ── INVALID_KE_PAYLOAD(G) ──> KE of G
 //! ```
 //!
+//! AWS, Google Cloud and FortiGate refuse a Child SA rekey without a key exchange. Without this retry, the Child SA
+//! would expire.
+//!
 //! This state is not replicated. After a takeover the new owner starts the sequence again.
 
 use crypto::kex::Group;
@@ -44,8 +47,8 @@ pub(super) fn requested_group(error: &Notify) -> Option<Group> {
     error.group().filter(|_| error.kind == NotifyType::INVALID_KE_PAYLOAD)?.group()
 }
 
-/// Returns the group to try for a Child SA after `error` refused a request with `sent_group`. `esp` holds the suites that we
-/// offer.
+/// Returns the group to try for a Child SA after `error` refused a request with `sent_group`. `esp` holds the suites
+/// that we offer.
 pub(super) fn other_child_group(
     record: &IkeRecord,
     error: &Notify,

@@ -105,7 +105,7 @@ impl<C: Clock> WorkerCore<C> {
         let Some(index) = self.traps.find(flow) else { return false };
         let segment = self.traps.all[index].0.segment;
         if !self.serves(segment) {
-            // Relaying again could loop between two nodes with different configurations.
+            // A relayed packet is not relayed again: it could loop between two nodes with different configurations.
             match packets.is_relayed() {
                 true => self.stats.relay[RelayDrop::Hops as usize] += packets.remaining() as u64,
                 false => self.relay_inner(segment, flow, packets),

@@ -16,7 +16,7 @@ pub const MIRROR_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct HalfOpen {
     #[prost(uint32, tag = "1")]
     segment: u32,
-    /// Serialized by `ipsec::ike::Endpoint::take_fresh`.
+    /// Serialized by `ipsec::ike::Endpoint::export_changed`.
     #[prost(bytes = "vec", tag = "2")]
     octets: Vec<u8>,
 }

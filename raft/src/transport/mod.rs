@@ -3,7 +3,7 @@
 //! ```text
 //!   openraft ──> adapter::network ──> Links::link(to, lane) ──> Link::call ~~~~> Cluster::serve ──> openraft
 //!
-//!   tls       TlsLinks: standing connections to all members, and their state
+//!   tls       TlsLinks: persistent connections to all members, and their state
 //!     dial      one task per member and lane    wire      requests on outbound connections
 //!     accept    admits inbound connections      serve     responses on inbound connections
 //!     snapshot  snapshot streaming              frame, message    the wire format

@@ -15,7 +15,7 @@ use crate::support::outcome::{Context, Result};
 /// The result of tshark's verification of a capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TsharkReport {
-    /// Reports on encrypted IKE messages and ESP packets: `judged` counts valid ICVs, and the rest are violations.
+    /// Reports on encrypted IKE messages and ESP packets: `checked` counts valid ICVs, and the rest are violations.
     pub ike: Report,
     pub esp: Report,
 }

@@ -49,7 +49,7 @@ pub struct LeaveContext {
 }
 
 impl Daemon {
-    /// Removes this node from its cluster. The caller must send the reply and then call `begin_anew`.
+    /// Removes this node from its cluster. The caller must send the reply and then call `restart_after_leave`.
     pub async fn leave_cluster(&self, timeout: Duration, accept_risk: &[String]) -> ControlResult<api::Left> {
         match self.cluster() {
             Some(cluster) => self.leave_context(&cluster).leave(timeout, accept_risk).await,
