@@ -11,6 +11,30 @@
 //!   control, observe: interfaces for administrators and scripts
 //! ```
 //!
+//! Each module may import only those listed above it; `testbed/tests/tidy/imports.rs` enforces the order.
+//!
+//! ```text
+//!   error     user-facing errors and exit codes
+//!   runtime   tokio runtimes, actors, mailboxes
+//!   io        sockets, TUN, netlink, offloads; all unsafe code
+//!   api       the JSON documents of the control API
+//!   output    printing of results and errors
+//!   config    parsing, validation, the active configuration
+//!   observe   events, metrics, health codes
+//!   datapath  the packet worker threads and the lease that they check
+//!   control   the control socket and the HTTP server
+//!   cluster   RPC and datagrams between nodes, cluster time, drain
+//!   steering  service addresses, ARP and ND, routes, the kernel filter
+//!   failover  heartbeats, failure detection, fencing, takeover, placement
+//!   radius    the RADIUS client and dynamic authorization
+//!   segment   one IKE actor per owned segment; dispatch, supervision, migration
+//!   crl       download and distribution of CRLs
+//!   daemon    start-up and wiring, background `tasks`, administrative `commands`
+//!   demo      `pontoon demo`
+//!   bench     `pontoon bench`
+//!   cli       the command line, one file per command
+//! ```
+//!
 //! | actor | mailbox | when full | on exit |
 //! |---|---|---|---|
 //! | dispatch | 1,024 reports | the worker drops and counts IKE messages | the process exits |

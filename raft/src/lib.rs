@@ -1,17 +1,21 @@
 //! The replicated state, its Raft log, and the links between nodes.
 //!
+//! Each module may import only those listed above it; `testbed/tests/tidy/imports.rs` enforces the order.
+//!
 //! ```text
-//!   cluster     Cluster: open, init, propose, commit, state, applied; membership changes and maintenance
-//!   join        the protocol by which a node joins a cluster
+//!   blocking    runs blocking work without stalling the runtime
+//!   metrics     latency histograms of commits and flushes
+//!   timing      Raft's timing profiles
+//!   progress    this node's progress in starting and catching up
+//!   state       the replicated state: pure and deterministic, without openraft, tokio or clocks
+//!   pki         the cluster CA and node certificates
+//!   store       data on disk: log, votes, snapshots, identity, storage key
+//!   types       plain types shared by transport, adapter and cluster
+//!   transport   the links between nodes, over mutual TLS
 //!   continuity  detects a restored disk, and starts a new era when a majority has one
 //!   adapter     connects openraft to state, store and transport; no other module refers to openraft
-//!   transport   the links between nodes, over mutual TLS
-//!   store       data on disk: log, votes, snapshots, identity, storage key
-//!   pki         the cluster CA and node certificates
-//!   state       the replicated state: pure and deterministic, without openraft, tokio or clocks
-//!   progress    this node's progress in starting and catching up
-//!   timing      Raft's timing profiles
-//!   metrics     latency histograms of commits and flushes
+//!   cluster     Cluster: open, init, propose, commit, state, applied; membership changes and maintenance
+//!   join        the protocol by which a node joins a cluster
 //! ```
 //!
 //! This crate depends on IPsec's records and types, but not on the protocol logic.
@@ -43,5 +47,5 @@ pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uniniti
 pub use progress::SnapshotProgress;
 pub use types::{ProposeError, RaftStatus, Role};
 
-/// Whether this build supports the unreleased next cluster version: see [`state::speaks`].
+/// Whether this build supports the unreleased next cluster version: see [`state::supported_version`].
 pub const NEXT_VERSION_COMPILED_IN: bool = cfg!(feature = "next-version");

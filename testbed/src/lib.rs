@@ -1,5 +1,7 @@
 //! The test harness: network namespaces, real peers, fault injection and checkers, plus the developer's commands.
 //!
+//! Each module may import only those listed above it; `tests/tidy/imports.rs` enforces the order.
+//!
 //! ```text
 //!   support    results, process execution, cargo, a test CA, key extraction
 //!   checkers   checks of captures and histories against the invariants: one file each
@@ -9,6 +11,7 @@
 //!   chaos      seeded fault sequences against a cluster under load
 //!   scenarios  end-to-end tests built on all of these
 //!   bench      benchmarks, compared with strongSwan; they report and never assert
+//!   sim        the deterministic simulation; a separate program, not part of this library
 //!   tools      the test tiers, parallel runs, requirement coverage, mutants, fuzzing, containers
 //! ```
 //!

@@ -1,22 +1,37 @@
-//! What each crate does not know, who may import whom, and how files look: rules that a compiler does not check.
+//! Source rules that the compiler does not check: allowed dependencies, the import order of modules, and file style.
 //!
-//! Every rule is a function over the text of a file, and is shown to catch a planted fault.
+//! Each rule is a function over source text, and is tested with an injected violation.
 #![allow(clippy::unwrap_used)]
+
+#[path = "tidy/imports.rs"]
+mod imports;
 
 use std::path::{Path, PathBuf};
 
 use testbed::support::root;
 use testbed::tools::spec::files_below;
 
-/// A source file: its path below the workspace, its text, and the part of it before its tests.
+/// The crates of the workspace. Each may depend only on those before it.
+const CRATES: [&str; 5] = ["crypto", "ipsec", "raft", "node", "testbed"];
+
+const LINES_MAX: usize = 700;
+
+/// A Rust source file.
 struct Source {
+    /// Relative to the workspace root.
     path: String,
     text: String,
+    /// True if the whole file is test code.
     is_test: bool,
 }
 
 impl Source {
-    /// Lines of code with their numbers: comments and unit tests left out.
+    /// Creates a file of non-test code, as input for a rule's own test.
+    fn new(path: &str, text: &str) -> Source {
+        Source { path: path.into(), text: text.into(), is_test: false }
+    }
+
+    /// Returns the numbered lines of code, without comments and unit tests.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines: Vec<(usize, &str)> =
             self.text.lines().enumerate().map(|(at, line)| (at + 1, line)).collect();
@@ -30,7 +45,7 @@ fn is_inline_tests(line: &str, next: &str) -> bool {
     line.starts_with("#[cfg(test)]") && next.contains("mod ") && next.trim_end().ends_with('{')
 }
 
-/// Modules that exist only in tests, as their parents declare them: `#[cfg(test)]`, then `mod name;`.
+/// Returns the paths of the modules that this file declares with `#[cfg(test)]` followed by `mod name;`.
 fn test_modules(path: &Path, text: &str) -> Vec<PathBuf> {
     let (Some(folder), Some(stem)) = (path.parent(), path.file_stem()) else { return Vec::new() };
     let own_folder = match stem.to_str() {
@@ -48,44 +63,47 @@ fn test_modules(path: &Path, text: &str) -> Vec<PathBuf> {
 fn sources() -> Vec<Source> {
     let root = root();
     let mut paths: Vec<PathBuf> = Vec::new();
-    for part in ["crypto", "ipsec", "raft", "node", "testbed"] {
-        files_below(&root.join(part), "rs", &mut paths).expect("the folder can be read");
+    for name in CRATES {
+        files_below(&root.join(name), "rs", &mut paths).expect("the directory is readable");
     }
-    assert!(paths.len() > 20, "the sources are not where they should be");
+    assert!(paths.len() > 20, "too few source files found");
     let texts: Vec<String> =
-        paths.iter().map(|path| std::fs::read_to_string(path).expect("a text file")).collect();
-    let only_in_tests: Vec<PathBuf> =
+        paths.iter().map(|path| std::fs::read_to_string(path).expect("the file is UTF-8")).collect();
+    let test_only: Vec<PathBuf> =
         paths.iter().zip(&texts).flat_map(|(path, text)| test_modules(path, text)).collect();
     let read = |(path, text): (&PathBuf, String)| {
-        let short = path.strip_prefix(&root).expect("it was found below the root");
-        let in_test_folder = short.iter().any(|part| part == "tests" || part == "fuzz");
-        let is_test = in_test_folder || only_in_tests.iter().any(|module| path.starts_with(module));
-        Source { path: short.to_string_lossy().into_owned(), text, is_test }
+        let relative = path.strip_prefix(&root).expect("the path is below the root");
+        let in_test_folder = relative.iter().any(|part| part == "tests" || part == "fuzz");
+        let is_test = in_test_folder || test_only.iter().any(|module| path.starts_with(module));
+        Source { path: relative.to_string_lossy().into_owned(), text, is_test }
     };
     paths.iter().zip(texts).map(read).collect()
 }
 
 type Rule = fn(&Source) -> Vec<String>;
 
-/// Fails with every fault that the rules find in any file.
-fn hold(rules: &[Rule]) {
+/// Fails with all violations that the rules find in the workspace.
+fn enforce(rules: &[Rule]) {
     let sources = sources();
-    let faults: Vec<String> = rules.iter().flat_map(|rule| sources.iter().flat_map(rule)).collect();
-    assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+    assert_none(rules.iter().flat_map(|rule| sources.iter().flat_map(rule)).collect());
 }
 
-/// Lines of code that contain one of `words`, in files whose path fits.
-fn forbidden(source: &Source, fits: impl Fn(&str) -> bool, words: &[&str]) -> Vec<String> {
-    if !fits(&source.path) {
+fn assert_none(violations: Vec<String>) {
+    assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
+}
+
+/// Reports the lines of code that contain one of `words`, if `applies_to` accepts the path of the file.
+fn forbidden(source: &Source, applies_to: impl Fn(&str) -> bool, words: &[&str]) -> Vec<String> {
+    if !applies_to(&source.path) {
         return Vec::new();
     }
     let found = source.code().flat_map(|(at, line)| {
         words.iter().filter(|word| has_word(line, word)).map(move |word| (at, *word)).collect::<Vec<_>>()
     });
-    found.map(|(at, word)| format!("{}:{at} must not know `{word}`", source.path)).collect()
+    found.map(|(at, word)| format!("{}:{at} must not use `{word}`", source.path)).collect()
 }
 
-/// True when `word` stands in the line with nothing that would make it part of a longer name.
+/// Returns whether the line contains `word` other than as part of a longer identifier.
 fn has_word(line: &str, word: &str) -> bool {
     let part_of_name = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
@@ -99,7 +117,7 @@ fn has_word(line: &str, word: &str) -> bool {
 
 const CLOCKS: [&str; 3] = ["Instant", "SystemTime", "std::time"];
 
-fn crypto_knows_nothing_of_ours(source: &Source) -> Vec<String> {
+fn crypto_is_self_contained(source: &Source) -> Vec<String> {
     forbidden(
         source,
         |path| path.starts_with("crypto/src/"),
@@ -118,12 +136,12 @@ fn state_is_pure(source: &Source) -> Vec<String> {
     forbidden(source, |path| path.starts_with("raft/src/state"), &[&outside[..], &CLOCKS].concat())
 }
 
-fn raft_knows_little_of_ipsec(source: &Source) -> Vec<String> {
+fn raft_uses_only_ipsec_data(source: &Source) -> Vec<String> {
     if !source.path.starts_with("raft/src/") {
         return Vec::new();
     }
     let allowed = ["record", "types", "policy", "limits", "mutants", "tiny"];
-    let strange = source.code().flat_map(|(at, line)| {
+    let violations = source.code().flat_map(|(at, line)| {
         line.match_indices("ipsec::")
             .filter(|(start, _)| {
                 !line[..*start].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':')
@@ -132,13 +150,13 @@ fn raft_knows_little_of_ipsec(source: &Source) -> Vec<String> {
                 let rest = &line[start + "ipsec::".len()..];
                 !allowed.iter().any(|module| rest.starts_with(module)) && !rest.starts_with('{')
             })
-            .map(|_| format!("{}:{at} imports more of ipsec than {allowed:?}", source.path))
+            .map(|_| format!("{}:{at} imports an ipsec module other than {allowed:?}", source.path))
             .collect::<Vec<_>>()
     });
-    strange.collect()
+    violations.collect()
 }
 
-/// The node sorts datagrams (`classify`) and counts what was dropped; what is inside is not its business.
+/// The node classifies datagrams and counts drops. Only `ipsec` parses their contents.
 fn node_does_not_parse_ike(source: &Source) -> Vec<String> {
     let parts = [
         "Message",
@@ -161,31 +179,42 @@ fn unsafe_only_in_io(source: &Source) -> Vec<String> {
     forbidden(source, |path| !path.starts_with("node/src/io/"), &["unsafe"])
 }
 
+/// Other modules, and the daemon's background tasks, receive only the handles that they use.
+fn daemon_type_stays_in_daemon(source: &Source) -> Vec<String> {
+    let allowed =
+        |path: &str| path.starts_with("node/src/daemon/") && !path.starts_with("node/src/daemon/tasks/");
+    forbidden(source, |path| path.starts_with("node/src/") && !allowed(path), &["Daemon"])
+}
+
 fn replies_are_opened_in_one_file(source: &Source) -> Vec<String> {
-    let owns = |path: &str| path == "raft/src/cluster/mod.rs" || path == "ipsec/src/record/sealed.rs";
-    // Other things are opened too (keys, sockets, files); a sealed reply is opened by the name of its type or variable.
+    let allowed = |path: &str| path == "raft/src/cluster/mod.rs" || path == "ipsec/src/record/sealed.rs";
+    // Keys, sockets and files also have `open`, so sealed replies are recognized by their type or variable name.
     let calls = ["Sealed::open", "sealed.open(", "replies.open(", "Sealed::<"];
-    forbidden(source, |path| (path.starts_with("raft/") || path.starts_with("node/")) && !owns(path), &calls)
+    forbidden(
+        source,
+        |path| (path.starts_with("raft/") || path.starts_with("node/")) && !allowed(path),
+        &calls,
+    )
 }
 
 fn files_are_short(source: &Source) -> Vec<String> {
     let lines = source.text.lines().count();
-    match lines > 700 {
-        true => vec![format!("{} has {lines} lines", source.path)],
+    match lines > LINES_MAX {
+        true => vec![format!("{} has {lines} lines; the limit is {LINES_MAX}", source.path)],
         false => Vec::new(),
     }
 }
 
-fn files_say_what_they_are(source: &Source) -> Vec<String> {
+fn files_have_a_header(source: &Source) -> Vec<String> {
     let first = source.text.lines().find(|line| !line.is_empty() && !line.starts_with("#!["));
     match first.is_some_and(|line| line.starts_with("//! ")) {
         true => Vec::new(),
-        false => vec![format!("{} does not open with a doc comment", source.path)],
+        false => vec![format!("{} does not start with a doc comment", source.path)],
     }
 }
 
-fn nothing_is_left_open(source: &Source) -> Vec<String> {
-    let marks = [
+fn no_unfinished_code(source: &Source) -> Vec<String> {
+    let markers = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
         concat!("X", "XX"),
@@ -193,65 +222,72 @@ fn nothing_is_left_open(source: &Source) -> Vec<String> {
         concat!("unimplemented", "!("),
     ];
     let marked = source.text.lines().enumerate().flat_map(|(at, line)| {
-        let found = marks.iter().filter(|mark| has_word(line, mark));
-        found.map(|mark| format!("{}:{} has {mark}", source.path, at + 1)).collect::<Vec<_>>()
+        let found = markers.iter().filter(|marker| has_word(line, marker));
+        found.map(|marker| format!("{}:{} contains {marker}", source.path, at + 1)).collect::<Vec<_>>()
     });
     let unwraps = source.code().filter(|(_, line)| line.contains(".unwrap()"));
-    marked.chain(unwraps.map(|(at, _)| format!("{}:{at} unwraps outside a test", source.path))).collect()
+    marked
+        .chain(unwraps.map(|(at, _)| format!("{}:{at} calls `unwrap` outside a test", source.path)))
+        .collect()
 }
 
-fn no_machine_is_named(source: &Source) -> Vec<String> {
-    let places = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
+fn no_local_paths(source: &Source) -> Vec<String> {
+    let prefixes = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/ho", "me/")];
     let named = source.text.lines().enumerate().flat_map(|(at, line)| {
-        let found = places.iter().filter(|place| line.contains(**place));
-        found.map(|place| format!("{}:{} names {place}", source.path, at + 1)).collect::<Vec<_>>()
+        let found = prefixes.iter().filter(|prefix| line.contains(**prefix));
+        found
+            .map(|prefix| format!("{}:{} contains the local path {prefix}", source.path, at + 1))
+            .collect::<Vec<_>>()
     });
     named.collect()
 }
 
 #[test]
-fn crates_do_not_know_what_they_must_not() {
-    hold(&[
-        crypto_knows_nothing_of_ours,
+fn crates_use_only_allowed_dependencies() {
+    enforce(&[
+        crypto_is_self_contained,
         ipsec_has_no_io_and_no_clock,
         state_is_pure,
-        raft_knows_little_of_ipsec,
+        raft_uses_only_ipsec_data,
         node_does_not_parse_ike,
     ]);
 }
 
 #[test]
-fn unsafe_is_in_one_folder() {
-    hold(&[unsafe_only_in_io]);
+fn daemon_type_is_confined_to_daemon() {
+    enforce(&[daemon_type_stays_in_daemon]);
+}
+
+#[test]
+fn unsafe_is_confined_to_io() {
+    enforce(&[unsafe_only_in_io]);
 }
 
 #[test]
 fn sealed_replies_are_opened_in_one_file() {
-    hold(&[replies_are_opened_in_one_file]);
+    enforce(&[replies_are_opened_in_one_file]);
 }
 
 #[test]
-fn files_read_well() {
-    hold(&[files_are_short, files_say_what_they_are, nothing_is_left_open, no_machine_is_named]);
+fn files_follow_the_style_rules() {
+    enforce(&[files_are_short, files_have_a_header, no_unfinished_code, no_local_paths]);
 }
 
-/// An arrow of the design's drawing: who may depend on whom.
 #[test]
 fn crates_depend_in_one_direction() {
-    let order = ["crypto", "ipsec", "raft", "node", "testbed"];
-    for (place, name) in order.iter().enumerate() {
+    for (rank, name) in CRATES.iter().enumerate() {
         let manifest = std::fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
         let wrong: Vec<&&str> = dependencies(&manifest)
             .into_iter()
-            .filter_map(|found| order.iter().find(|known| **known == found))
-            .filter(|found| order.iter().position(|known| known == *found).is_some_and(|at| at >= place))
+            .filter_map(|found| CRATES.iter().find(|known| **known == found))
+            .filter(|found| CRATES.iter().position(|known| known == *found).is_some_and(|at| at >= rank))
             .collect();
         assert!(wrong.is_empty(), "{name} depends on {wrong:?}");
     }
     assert_eq!(
         dependencies("[dependencies]\nnode.workspace = true\n"),
         ["node"],
-        "the test must see a wrong one"
+        "the manifest parser must find a dependency"
     );
 }
 
@@ -267,44 +303,42 @@ fn dependencies(manifest: &str) -> Vec<&str> {
     found
 }
 
-/// Each rule sees what was planted for it, and is content with the same text elsewhere or in a test.
+/// Each rule reports the violation injected for it, and accepts a clean file.
 #[test]
-fn planted_faults_are_found() {
-    let planted: [(Rule, &str, String); 12] = [
-        (crypto_knows_nothing_of_ours, "crypto/src/a.rs", "use ipsec::types::Spi;".into()),
+fn injected_violations_are_reported() {
+    let injected: [(Rule, &str, String); 14] = [
+        (crypto_is_self_contained, "crypto/src/a.rs", "use ipsec::types::Spi;".into()),
         (ipsec_has_no_io_and_no_clock, "ipsec/src/a.rs", "let now = Instant::now();".into()),
         (ipsec_has_no_io_and_no_clock, "ipsec/src/a.rs", "use tokio::net;".into()),
         (state_is_pure, "raft/src/state/a.rs", "use openraft::Raft;".into()),
-        (raft_knows_little_of_ipsec, "raft/src/a.rs", "use ipsec::ike::decide;".into()),
+        (raft_uses_only_ipsec_data, "raft/src/a.rs", "use ipsec::ike::decide;".into()),
         (node_does_not_parse_ike, "node/src/a.rs", "use ipsec::wire::header;".into()),
         (unsafe_only_in_io, "node/src/a.rs", format!("{} {{ }}", "unsafe")),
+        (daemon_type_stays_in_daemon, "node/src/cli/a.rs", "fn run(daemon: &Daemon) {}".into()),
+        (daemon_type_stays_in_daemon, "node/src/daemon/tasks/a.rs", "use crate::daemon::Daemon;".into()),
         (replies_are_opened_in_one_file, "node/src/a.rs", "let replies = Sealed::open(replies);".into()),
-        (files_are_short, "node/src/a.rs", "//! x\n".repeat(701)),
-        (files_say_what_they_are, "node/src/a.rs", "use std::fmt;".into()),
-        (nothing_is_left_open, "node/src/a.rs", "let x = y.unwrap();".into()),
-        (no_machine_is_named, "node/src/a.rs", format!("//! {}", concat!("/wo", "rk/x"))),
+        (files_are_short, "node/src/a.rs", "//! x\n".repeat(LINES_MAX + 1)),
+        (files_have_a_header, "node/src/a.rs", "use std::fmt;".into()),
+        (no_unfinished_code, "node/src/a.rs", "let x = y.unwrap();".into()),
+        (no_local_paths, "node/src/a.rs", format!("//! {}", concat!("/wo", "rk/x"))),
     ];
-    for (rule, path, text) in planted {
-        let faults = rule(&Source { path: path.into(), text: text.clone(), is_test: false });
-        assert_eq!(faults.len(), 1, "{path}: {} gives {faults:?}", text.lines().next().unwrap());
-        let fine = Source {
-            path: "node/src/io/a.rs".into(),
-            text: "//! A file.\nfn main() {}\n".into(),
-            is_test: false,
-        };
-        assert_eq!(rule(&fine), Vec::<String>::new());
+    for (rule, path, text) in injected {
+        let violations = rule(&Source::new(path, &text));
+        assert_eq!(violations.len(), 1, "{path}: {} gives {violations:?}", text.lines().next().unwrap());
+        let clean = Source::new("node/src/io/a.rs", "//! A file.\nfn main() {}\n");
+        assert_eq!(rule(&clean), Vec::<String>::new());
     }
 }
 
 #[test]
-fn test_code_is_told_apart() {
+fn test_code_is_excluded() {
     let text =
         "//! x\n#[cfg(test)]\nmod samples;\nlet a = b;\n#[cfg(test)]\nmod tests {\n    x.unwrap();\n}\n";
     let modules = test_modules(Path::new("ipsec/src/esp/mod.rs"), text);
     assert!(modules.contains(&PathBuf::from("ipsec/src/esp/samples.rs")));
     let modules = test_modules(Path::new("crypto/src/cipher.rs"), text);
     assert!(modules.contains(&PathBuf::from("crypto/src/cipher/samples.rs")));
-    let source = Source { path: "node/src/a.rs".into(), text: text.into(), is_test: false };
+    let source = Source::new("node/src/a.rs", text);
     assert!(source.code().any(|(_, line)| line == "let a = b;"));
-    assert_eq!(nothing_is_left_open(&source), Vec::<String>::new());
+    assert_eq!(no_unfinished_code(&source), Vec::<String>::new());
 }

@@ -15,6 +15,15 @@
 //! `create_child` (with `rekey_child`, `rekey_ike` and `follow_up`), `informational` (with `mobike`) and
 //! `message_id_sync` implement both roles. Until IKE_AUTH completes, there is only local half-open state (I11); every
 //! later step is a `Change`. `recovery` replaces the SAs that are stale after a discontinuity.
+//!
+//! | concern | modules |
+//! |---|---|
+//! | protected messages | `exchange` (window, dispatch), `fragments` (encryption, reassembly) |
+//! | negotiation | `negotiate`, `ke_retry`, `nat` |
+//! | keys and authentication | `keys`, `authentication`, `ppk` |
+//! | local state | `sa`, `timer`, `handover` (half-open SAs for the next owner) |
+//! | locally triggered actions | `timeout`, `terminate`, `unadmitted` |
+//! | reporting | `event` |
 
 pub mod keys;
 

@@ -43,7 +43,7 @@ pub(super) const LIST: &[Scenario] = &[
     },
     Scenario {
         name: "g2-said-twice",
-        description: "join, drain, undrain, members remove: interrupted, repeated, refused if unsafe",
+        description: "join, drain, undrain, members remove: interrupted, repeated, refused when a precondition fails",
         run: repeated_commands,
     },
     Scenario {
