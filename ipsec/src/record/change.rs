@@ -134,6 +134,9 @@ impl Change {
         let writes = draft.finish();
         for record in writes.values().flatten() {
             record.assert_invariants();
+            if let Some(before) = lookup(record.spi) {
+                record.assert_follows(&before);
+            }
         }
         Ok(writes)
     }
@@ -413,6 +416,19 @@ impl IkeRecord {
         if !matches!(self.phase, Phase::Closing { .. }) {
             self.phase = Phase::Closing { why };
         }
+    }
+
+    /// Asserts that the record has only advanced since `before`, its value one change earlier. Steps that would move it
+    /// back are refused, so only a bug can fail this.
+    fn assert_follows(&self, before: &IkeRecord) {
+        assert!(self.expected >= before.expected, "the peer's message ID never decreases");
+        assert!(self.next_request >= before.next_request, "the local message ID never decreases");
+        let allowed = match (before.phase, self.phase) {
+            (Phase::Connecting, _) | (Phase::Replaced { .. }, Phase::Closing { .. }) => true,
+            (Phase::Established, next) => next != Phase::Connecting,
+            (Phase::Replaced { .. } | Phase::Closing { .. }, next) => next == before.phase,
+        };
+        assert!(allowed, "an IKE SA never returns to an earlier phase");
     }
 
     /// Asserts the internal invariants.

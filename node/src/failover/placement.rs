@@ -247,11 +247,13 @@ impl Planner {
 
     fn put(&mut self, at: usize, to: NodeId, reason: MoveReason, cause: Cause) {
         let entry = &mut self.entries[at];
+        assert!(entry.to.is_none(), "a plan moves each segment at most once");
+        assert_ne!(entry.owner, Some(to), "a segment does not move to its owner");
         if let Some(count) = entry.planned_owner().and_then(|holder| self.load.get_mut(&holder)) {
             *count -= 1;
         }
         entry.to = Some((to, reason, cause));
-        *self.load.entry(to).or_default() += 1;
+        *self.load.get_mut(&to).expect("only eligible nodes receive segments") += 1;
     }
 
     fn assigns(&self, state: &State, at: Millis) -> Vec<Assign> {

@@ -231,6 +231,7 @@ impl Takeovers {
                 let free_at = free_at
                     .max(voters_since.since.after(self.max_lease_ms() + POLL_INTERVAL.as_millis() as u64));
                 if now >= free_at {
+                    assert!(!grants.contains_key(&target.node), "the owner does not fence itself");
                     let grantors = grants.iter().map(|(&node, grant)| (node, grant.by)).collect();
                     return Some(FenceEvidence { grantors, voters: Some(voters.at) });
                 }

@@ -73,7 +73,10 @@ pub(super) fn reserve(sas: &mut Sas, reserve: &Reserve) -> Result<Reserved, Refu
 pub(super) fn renew(sas: &mut Sas, segment: Segment, epoch: Epoch) {
     sas.with_records(segment, |record: &mut IkeRecord| {
         for child in &mut record.children {
+            let old_ceiling = child.claimed.map(|claimed| claimed.ceiling);
             child.claim_for_new_epoch();
+            let floor = child.claimed.map(|claimed| claimed.floor);
+            assert!(floor >= old_ceiling, "no two epochs accept the same inbound number");
             if Mutant::OldBlock.is_injected() {
                 child.block.epoch = epoch;
             } else if grant(child, epoch, first_block()).is_none() {

@@ -334,6 +334,15 @@ impl Members {
         if votes && !another { Err(Refusal::LastVoter) } else { Ok(()) }
     }
 
+    /// Asserts that the fencing state of each member has only advanced since `before`. Otherwise a revoked fence grant
+    /// could become valid again, or a deposed node could be acknowledged too early.
+    pub(super) fn assert_follows(&self, before: &Members) {
+        for (new, old) in self.iter().filter_map(|new| Some((new, before.get(new.id)?))) {
+            assert!(new.fence_generation >= old.fence_generation, "a fence generation never decreases");
+            assert!(new.deposed_at >= old.deposed_at, "the index of the last deposition never decreases");
+        }
+    }
+
     /// Restores a member from a snapshot.
     pub(super) fn restore(&mut self, member: Member) -> Result<(), &'static str> {
         if self.by_name(&member.name).is_some() {

@@ -87,6 +87,7 @@ impl State {
             Ok((effect, mut touched)) => {
                 touched.sort_unstable();
                 touched.dedup();
+                next.assert_follows(self, &touched);
                 *self = next;
                 Outcome { index, touched, result: Ok(effect) }
             }
@@ -99,6 +100,24 @@ impl State {
         assert!(index > self.applied, "each index is applied once, in order");
         self.applied = index;
         Outcome { index, touched: Vec::new(), result: Err(refusal) }
+    }
+
+    /// Asserts that no counter has decreased since `before`, the state one command earlier. Commands that would lower
+    /// one are refused, so only a bug can fail this. Epochs and SAs are checked where they are written.
+    fn assert_follows(&self, before: &State, touched: &[Touched]) {
+        if let Some(old) = &before.cluster {
+            let new = self.cluster.as_ref().expect("a cluster is never removed");
+            assert_eq!(new.id, old.id, "the cluster id never changes");
+            assert!(new.version >= old.version, "the cluster version never decreases");
+        }
+        assert!(
+            self.configurations.revision() >= before.configurations.revision(),
+            "the configuration revision never decreases"
+        );
+        assert!(self.cookies.version >= before.cookies.version, "the cookie secret version never decreases");
+        if touched.contains(&Touched::Members) {
+            self.members.assert_follows(&before.members);
+        }
     }
 
     fn execute(&mut self, command: &Command) -> Result<(Effect, Vec<Touched>), Refusal> {

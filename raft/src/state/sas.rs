@@ -5,7 +5,7 @@
 //!
 //! Invariants: a record is stored under its own SPI; an inbound Child SA SPI belongs to one record and lies in that
 //! record's segment; the Child SA and peer indices match the records exactly; every write increases the revision;
-//! `granted` never decreases; a record's inner addresses match the leases.
+//! `granted` and inbound claims never decrease; a record's inner addresses match the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -165,6 +165,7 @@ impl Sas {
 
     fn write(&mut self, writes: Writes) {
         let mut granted: BTreeMap<ChildSpi, EspSeq> = BTreeMap::new();
+        let mut claims: BTreeMap<ChildSpi, Claimed> = BTreeMap::new();
         let mut revisions: BTreeMap<Spi, Revision> = BTreeMap::new();
         for &spi in writes.keys() {
             let Some(old) = self.records.remove(&spi) else { continue };
@@ -176,6 +177,7 @@ impl Sas {
                 let holder = self.children.remove(&child.spi_in);
                 assert_eq!(holder, Some(spi), "each Child SA is indexed");
                 granted.insert(child.spi_in, child.granted);
+                claims.extend(child.claimed.map(|claimed| (child.spi_in, claimed)));
             }
         }
         for (spi, record) in writes {
@@ -188,6 +190,10 @@ impl Sas {
             for child in &record.children {
                 let before = granted.get(&child.spi_in).copied().unwrap_or_default();
                 assert!(child.granted >= before, "granted numbers never decrease");
+                if let Some(old) = claims.get(&child.spi_in) {
+                    let covers = |new: Claimed| new.floor >= old.floor && new.ceiling >= old.ceiling;
+                    assert!(child.claimed.is_some_and(covers), "an inbound claim never decreases");
+                }
                 let holder = self.children.insert(child.spi_in, spi);
                 assert_eq!(holder, None, "an inbound SPI belongs to one record");
             }

@@ -45,6 +45,7 @@ impl Tombstones {
             self.table.remove(&(earlier, spi));
         }
         self.table.insert((index, spi), Arc::new(tombstone));
+        assert_eq!(self.table.len(), self.by_spi.len(), "each tombstone is indexed once");
     }
 
     /// Restores a tombstone from a snapshot.
