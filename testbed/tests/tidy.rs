@@ -175,8 +175,11 @@ fn node_does_not_parse_ike(source: &Source) -> Vec<String> {
     forbidden(source, |path| path.starts_with("node/src/"), &names)
 }
 
+/// The only `unsafe` code outside `node::io`: the simulation's libc overrides, which are not part of the product.
+const SIMULATED_LIBC: &str = "testbed/src/sim/libc.rs";
+
 fn unsafe_only_in_io(source: &Source) -> Vec<String> {
-    forbidden(source, |path| !path.starts_with("node/src/io/"), &["unsafe"])
+    forbidden(source, |path| !path.starts_with("node/src/io/") && path != SIMULATED_LIBC, &["unsafe"])
 }
 
 /// Other modules, and the daemon's background tasks, receive only the handles that they use.
@@ -306,7 +309,7 @@ fn dependencies(manifest: &str) -> Vec<&str> {
 /// Each rule reports the violation injected for it, and accepts a clean file.
 #[test]
 fn injected_violations_are_reported() {
-    let injected: [(Rule, &str, String); 14] = [
+    let injected: [(Rule, &str, String); 15] = [
         (crypto_is_self_contained, "crypto/src/a.rs", "use ipsec::types::Spi;".into()),
         (ipsec_has_no_io_and_no_clock, "ipsec/src/a.rs", "let now = Instant::now();".into()),
         (ipsec_has_no_io_and_no_clock, "ipsec/src/a.rs", "use tokio::net;".into()),
@@ -314,6 +317,7 @@ fn injected_violations_are_reported() {
         (raft_uses_only_ipsec_data, "raft/src/a.rs", "use ipsec::ike::decide;".into()),
         (node_does_not_parse_ike, "node/src/a.rs", "use ipsec::wire::header;".into()),
         (unsafe_only_in_io, "node/src/a.rs", format!("{} {{ }}", "unsafe")),
+        (unsafe_only_in_io, "testbed/src/sim/a.rs", "unsafe { }".into()),
         (daemon_type_stays_in_daemon, "node/src/cli/a.rs", "fn run(daemon: &Daemon) {}".into()),
         (daemon_type_stays_in_daemon, "node/src/daemon/tasks/a.rs", "use crate::daemon::Daemon;".into()),
         (replies_are_opened_in_one_file, "node/src/a.rs", "let replies = Sealed::open(replies);".into()),

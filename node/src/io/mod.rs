@@ -8,7 +8,7 @@
 //! The two traits have Linux implementations (`udp`, `raw`, `tun`) and in-memory ones (`fake`). Batches own all buffers
 //! and are reused, so calls do not allocate. Unusable packets are dropped and counted by reason (`Drops`). All `unsafe`
 //! code of the product is in this module; each block states why it is sound.
-#![allow(unsafe_code)] // system calls: recvmmsg, sendmmsg, ioctl, epoll and clock_gettime have no safe wrapper in std
+#![allow(unsafe_code)] // system calls: recvmmsg, sendmmsg, ioctl and clock_gettime have no safe wrapper in std
 
 pub mod batch;
 pub mod clock;

@@ -1,8 +1,14 @@
 //! One epoll instance per worker thread, and a waker with which other threads interrupt its wait.
+//!
+//! Uses `nix` because it calls libc, where the simulation intercepts `epoll_wait`. `rustix` makes system calls directly.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+
+use nix::errno::Errno;
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use nix::sys::eventfd::{EfdFlags, EventFd};
 
 /// Maximum number of sources reported per wait. The next wait reports the rest.
 const EVENTS_MAX: usize = 16;
@@ -13,13 +19,13 @@ const WAKER: u64 = u64::MAX;
 /// Waits until any of several sources is readable (level-triggered).
 #[derive(Debug)]
 pub struct Poller {
-    epoll: OwnedFd,
+    epoll: Epoll,
     waker: Waker,
 }
 
 /// Interrupts the wait of its poller. Cheap to clone and usable from any thread.
 #[derive(Clone, Debug)]
-pub struct Waker(Arc<OwnedFd>);
+pub struct Waker(Arc<EventFd>);
 
 /// The result of a wait.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,18 +45,15 @@ impl Ready {
 
 impl Poller {
     pub fn new() -> io::Result<Poller> {
-        // SAFETY: no pointers are passed; the returned descriptor is checked, new and has no other owner.
-        let epoll = unsafe { owned(libc::epoll_create1(libc::EPOLL_CLOEXEC)) }?;
-        // SAFETY: as above.
-        let event = unsafe { owned(libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)) }?;
-        let poller = Poller { epoll, waker: Waker(Arc::new(event)) };
-        poller.register(poller.waker.0.as_raw_fd(), WAKER)?;
-        Ok(poller)
+        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        epoll.add(&event, EpollEvent::new(EpollFlags::EPOLLIN, WAKER))?;
+        Ok(Poller { epoll, waker: Waker(Arc::new(event)) })
     }
 
     /// Reports `token` whenever the source is readable. Closing the source deregisters it.
     pub fn add(&self, source: BorrowedFd<'_>, token: u32) -> io::Result<()> {
-        self.register(source.as_raw_fd(), u64::from(token))
+        Ok(self.epoll.add(source, EpollEvent::new(EpollFlags::EPOLLIN, u64::from(token)))?)
     }
 
     pub fn waker(&self) -> Waker {
@@ -60,64 +63,37 @@ impl Poller {
     /// Waits until a source is readable, the waker is used or `timeout_ms` elapses; `None` waits indefinitely. A signal
     /// may end the wait early.
     pub fn wait(&self, timeout_ms: Option<u32>) -> io::Result<Ready> {
-        let timeout = timeout_ms.map_or(-1, |ms| i32::try_from(ms).unwrap_or(i32::MAX));
-        let mut events = [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX];
-        // SAFETY: the kernel writes at most EVENTS_MAX events to an array of that length.
-        let number = unsafe {
-            libc::epoll_wait(self.epoll.as_raw_fd(), events.as_mut_ptr(), EVENTS_MAX as libc::c_int, timeout)
+        let timeout = timeout_ms.map(|ms| EpollTimeout::try_from(ms).unwrap_or(EpollTimeout::MAX));
+        let mut events = [EpollEvent::empty(); EVENTS_MAX];
+        let number = match self.epoll.wait(&mut events, timeout) {
+            Err(Errno::EINTR) => 0,
+            result => result?,
         };
         let mut ready = Ready::default();
-        if number < 0 {
-            let error = io::Error::last_os_error();
-            return if error.kind() == io::ErrorKind::Interrupted { Ok(ready) } else { Err(error) };
-        }
-        for event in &events[..number as usize] {
-            if event.u64 == WAKER {
+        for event in &events[..number] {
+            if event.data() == WAKER {
                 self.waker.reset();
                 ready.woken = true;
             } else {
-                ready.tokens[ready.len] = event.u64 as u32;
+                ready.tokens[ready.len] = event.data() as u32;
                 ready.len += 1;
             }
         }
         Ok(ready)
-    }
-
-    fn register(&self, fd: libc::c_int, token: u64) -> io::Result<()> {
-        let mut event = libc::epoll_event { events: libc::EPOLLIN as u32, u64: token };
-        // SAFETY: the kernel reads one event through a valid pointer and checks both descriptors.
-        let result = unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_ADD, fd, &mut event) };
-        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 }
 
 impl Waker {
     /// Ends the current wait, or the next one if none is in progress. Multiple calls before a wait count as one.
     pub fn wake(&self) {
-        let one = 1u64;
-        // SAFETY: the kernel reads eight bytes through a valid pointer. The call fails only if the counter is full, in
-        // which case the poller wakes anyway.
-        unsafe { libc::write(self.0.as_raw_fd(), (&raw const one).cast(), size_of::<u64>()) };
+        // Fails only if the counter is full, in which case the poller wakes anyway.
+        let _ = self.0.write(1);
     }
 
     fn reset(&self) {
-        let mut count = 0u64;
-        // SAFETY: the kernel writes eight bytes through a valid pointer. The call fails only if the counter is already
-        // zero.
-        unsafe { libc::read(self.0.as_raw_fd(), (&raw mut count).cast(), size_of::<u64>()) };
+        // Fails only if the counter is already zero.
+        let _ = self.0.read();
     }
-}
-
-/// Takes ownership of a descriptor returned by a system call, or returns the call's error.
-///
-/// # Safety
-/// A non-negative `fd` must be new and have no other owner.
-unsafe fn owned(fd: libc::c_int) -> io::Result<OwnedFd> {
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: guaranteed by the caller.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 #[cfg(test)]

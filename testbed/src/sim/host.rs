@@ -28,7 +28,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use super::disk::Disk;
-use super::kernel;
+use super::libc;
 use super::life::{ExitReason, Member, ProcessConfig, Progress, run_process};
 use super::links::SimLinks;
 use super::lobby::Lobby;
@@ -168,7 +168,7 @@ impl Host {
     /// Switches this thread's simulated clocks to this machine's.
     fn enter_clock(&self, now: u64) {
         let utc = (UTC_START_MS + now).saturating_add_signed(self.utc_skew_ms);
-        kernel::set_clocks(self.age_ms + now, utc);
+        libc::set_clocks(self.age_ms + now, utc);
     }
 
     /// Starts a process. With `bootstrap` it creates the cluster; otherwise it joins, or resumes as the member it was.

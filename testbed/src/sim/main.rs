@@ -2,7 +2,7 @@
 //! run exactly.
 //!
 //! ```text
-//!   kernel     simulated time and seeded randomness (node/src/io/simulated.rs)
+//!   libc       simulated time and seeded randomness
 //!   network    packets in flight                disk       a log that loses unflushed writes
 //!   links      Raft and RPC on the network      host       a machine with a node, stepped
 //!   lobby      joins                            life       a process from start to exit
@@ -12,17 +12,15 @@
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
 //! ```
 //!
-//! This is a separate program, because `kernel` replaces three functions of the C library. Each run is its own process,
+//! This is a separate program, because `libc` replaces three functions of the C library. Each run is its own process,
 //! so that process-wide library state cannot carry over to the next run.
-
-#[path = "../../../node/src/io/simulated.rs"]
-mod kernel;
 
 mod checker;
 mod client;
 mod disk;
 mod faults;
 mod host;
+mod libc;
 mod life;
 mod links;
 mod lobby;

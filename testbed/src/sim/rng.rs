@@ -1,6 +1,6 @@
 //! The random number generator of a run. Every choice derives from the run's seed.
 
-use super::kernel;
+use super::libc;
 
 /// A deterministic generator. A clone continues from the same state.
 #[derive(Clone, Debug)]
@@ -10,11 +10,11 @@ impl SimRng {
     /// Derives an independent stream for `purpose`, so that an extra draw in one place changes nothing elsewhere.
     pub fn derive(seed: u64, purpose: &str) -> SimRng {
         let mut state = purpose.bytes().fold(seed, |state, octet| (state ^ u64::from(octet)).rotate_left(9));
-        SimRng(kernel::next(&mut state))
+        SimRng(libc::next(&mut state))
     }
 
     pub fn next(&mut self) -> u64 {
-        kernel::next(&mut self.0)
+        libc::next(&mut self.0)
     }
 
     /// Returns a number in `min..=max`.

@@ -9,7 +9,7 @@ use testbed::support::parallel::{parallel_map, processors};
 
 use super::checker::{Invariant, listen_for_panics};
 use super::faults::Fault;
-use super::kernel;
+use super::libc;
 use super::profile::{scaled, timing};
 use super::self_test::Defect;
 use super::world::World;
@@ -64,7 +64,7 @@ impl Run {
             ipsec::tiny::turn_on();
         }
         listen_for_panics();
-        kernel::enter_simulation(seed);
+        libc::enter_simulation(seed);
         let mut world = World::new(seed, dir.path(), verbose);
         if let Some(fault) = inject {
             world.checker.lock().inject(fault);
@@ -75,7 +75,7 @@ impl Run {
         Run {
             seed,
             simulated_ms: world.now,
-            processor_ms: kernel::processor_ms(),
+            processor_ms: libc::processor_ms(),
             digest: checker.digest(),
             packets: checker.packets,
             commits: checker.commits,

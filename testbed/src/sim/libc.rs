@@ -6,9 +6,9 @@
 //!   OsRng, HashMap, openraft, tokio ──> getrandom ─────┘
 //! ```
 //!
-//! Overrides three libc functions by symbol name in the only program that includes this file,
-//! `testbed/src/sim/main.rs`. The `node` library is unaware of it. Other threads of that program, and the process CPU
-//! clock, use the real functions. Computation takes no simulated time on any clock.
+//! Overrides three libc functions by symbol name, in the `sim` program only. Code that makes these system calls without
+//! libc, as `rustix` does, is not intercepted. Other threads of the program, and the process CPU clock, use the real
+//! functions. Computation takes no simulated time on any clock.
 #![allow(unsafe_code)] // libc functions take and return raw pointers
 
 use std::cell::Cell;
