@@ -3,6 +3,8 @@
 //! Each block follows a line `<!-- run: HOSTS -->` or `<!-- skip: REASON -->`. `getting_started/hosts.sh` builds the
 //! page's network and runs the blocks. The test is skipped, with a message, if namespaces, TUN devices or one of the
 //! page's programs are unavailable.
+//!
+//! The nodes use the default timing profile, as on the page. They lose their quorum if they are starved of CPU time.
 
 use std::process::Command;
 

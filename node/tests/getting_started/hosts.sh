@@ -40,6 +40,8 @@ declare -A input status
 host() {
     local name=$1 device=0 fd
     ip netns add "$name"
+    # A new namespace inherits the machine's IPv4 settings, which could hide a step that the page lacks.
+    ip netns exec "$name" sysctl -q net.ipv4.ip_forward=0 net.ipv4.conf.{all,default}.{arp_ignore,arp_announce,rp_filter}=0
     ip -n "$name" link set lo up
     for (( ; $# > 1; device++)); do
         ip link add "$name-$device" up master "$2" type veth peer name eth$device netns "$name"
