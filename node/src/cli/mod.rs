@@ -16,7 +16,10 @@ mod init;
 mod initiate;
 mod join;
 mod leave;
+mod man;
 mod members;
+#[cfg(test)]
+mod reference;
 mod run;
 mod sa;
 mod sas;
@@ -147,8 +150,8 @@ pub enum Command {
     Version,
     /// Print a shell completion script
     Completions(completions::CompletionsArgs),
-    /// Print the manual page
-    Man,
+    /// Print the manual page, or write the pages of all commands
+    Man(man::ManArgs),
 }
 
 /// The options and output shared by all commands.
@@ -220,7 +223,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Demo(args) => (context.entries.demo)(&args, &context.out).map(|()| Exit::Done),
         Command::Version => version::execute(context),
         Command::Completions(args) => completions::execute(&args, context),
-        Command::Man => completions::man(context),
+        Command::Man(args) => man::execute(&args, context),
         Command::Token(command) => join::token(command, context),
         Command::Join(args) => join::join(args, context),
         Command::Leave(args) => leave::execute(args, context),

@@ -493,6 +493,6 @@ fn completions_and_manual_list_commands() {
             assert!(script.contains(word), "{shell}: {word}");
         }
     }
-    let page = completions::manual().unwrap();
+    let page = man::page(&man::definition()).unwrap();
     assert!(page.starts_with(".ie") && page.contains("EXIT CODES") && page.contains("doctor"));
 }
