@@ -28,6 +28,7 @@ mod show;
 mod transfer;
 mod tunnel;
 
+use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -143,9 +144,18 @@ async fn run_scenario(
     show::print(out, &text)?;
     summary.outcome()?;
     if args.keep {
+        if let Failure::Killed { node, .. } = &evidence.failure {
+            // The printed commands need every node's socket, and the next kill must leave a quorum.
+            processes.gateway.restart(node).await?;
+            processes.gateway.wait_ready().await?;
+        }
         return keep_running(&show, &mut processes, sandbox).await;
     }
-    show.print_line("\nNext:  pontoon demo --kill leader     pontoon demo --drain     pontoon demo --keep   (then: pontoon status)")?;
+    // The name that started this process also works if `pontoon` is not on PATH, as under `cargo demo`.
+    let program = shell_word(&std::env::args_os().next().unwrap_or("pontoon".into()));
+    show.print_line(&format!(
+        "\nNext:  {program} demo --kill leader     {program} demo --drain     {program} demo --keep"
+    ))?;
     show.print_line(
         "Real:  pontoon init  on the first machine, pontoon token create, pontoon join on the others",
     )
@@ -250,19 +260,18 @@ async fn keep_running(
         "\nRunning until Ctrl-C. In another terminal:\n  {nsenter} {program} --socket \
          {run}/{first}.sock status\n  also try `sas --long`, `segments`, `events -f` and `members`, with \
          any node's socket",
-        program = program.display(),
+        program = shell_word(program.as_os_str()),
         run = sandbox::RUN_DIR,
         first = gateway::name(0),
     ))?;
-    let pids: Vec<String> =
-        processes.gateway.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
-    show.print_line(&format!("  kill -9 PID   kills a node, which is then restarted: {}", pids.join(", ")))?;
+    let pids = pid_list(processes.gateway);
+    show.print_line(&format!("  kill -9 PID   kills a node, which is then restarted: {pids}"))?;
     loop {
         tokio::select! {
             name = processes.gateway.next_exit() => {
                 let name = name?;
                 processes.gateway.restart(&name).await?;
-                show.print_line(&format!("{name} exited and is restarting"))?;
+                show.print_line(&format!("{name} exited and is restarting: {}", pid_list(processes.gateway)))?;
             }
             report = processes.client.recv_without_timeout() => match report? {
                 FromClient::Resumed(part) => show.print_line(&format!(
@@ -274,6 +283,20 @@ async fn keep_running(
                 _ => {}
             },
         }
+    }
+}
+
+fn pid_list(gateway: &Gateway) -> String {
+    let pids: Vec<String> = gateway.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
+    pids.join(", ")
+}
+
+/// Quotes `word` if a shell would split or expand it.
+fn shell_word(word: &OsStr) -> String {
+    let word = word.to_string_lossy();
+    match word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
+        true => word.into_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }
 
@@ -445,6 +468,12 @@ mod tests {
                 (result, _) => panic!("{nodes:?} {drain}: {result:?}"),
             }
         }
+    }
+
+    #[test]
+    fn printed_paths_are_quoted_for_the_shell() {
+        assert_eq!(shell_word("target/debug/pontoon".as_ref()), "target/debug/pontoon");
+        assert_eq!(shell_word("/anna's files/pontoon".as_ref()), r"'/anna'\''s files/pontoon'");
     }
 
     #[test]
