@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   build ─┬─ tests, next version, spec, [compose | mutants], scenarios in lanes ─┬─ [real-time tests and scenarios]
-//!          └─ at low priority: format, clippy, docs, doc tests, simulation ───────┘
+//!          └─ at low priority: format, deny, clippy, docs, doc tests, simulation ─┘
 //! ```
 //!
-//! Only `--full` runs the steps in brackets, all scenarios and the longer simulation. No result of the quick tier
-//! depends on the speed of the host. A step that fails does not stop later ones. The last line is `N passed, N failed,
-//! N skipped`.
+//! Only `--full` runs the steps in brackets, all scenarios, the longer simulation and the advisory check. No result
+//! of the quick tier depends on the speed of the host. A step that fails does not stop later ones. The last line is
+//! `N passed, N failed, N skipped`.
 
+mod deny;
 mod libtest;
 mod summary;
 
@@ -123,6 +124,10 @@ impl Run {
         }
         let quietly = |command: &mut Command| exec::run(command).map(drop);
         self.step("format", || quietly(&mut cargo::command(&["fmt", "--all", "--check"])));
+        self.step("deny", deny::policy);
+        if self.choice.full {
+            self.step("advisories", deny::advisories);
+        }
         let clippy = ["--all-targets", "--quiet", "--", "-D", "warnings"];
         self.step("clippy", || quietly(&mut cargo::workspace("clippy", &clippy)));
         let doc = ["--no-deps", "--document-private-items", "--quiet"];
