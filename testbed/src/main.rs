@@ -1,5 +1,5 @@
 //! The developer's commands: `cargo verify`, `cargo fix-all`, `cargo netns`, `cargo spec`,
-//! `cargo figures`, `cargo model`, `cargo compose`, `cargo chaos`, `cargo fuzz-all`.
+//! `cargo figures`, `cargo model`, `cargo compose`, `cargo chaos`, `cargo fuzz-all`, `cargo package-deb`.
 //!
 //! The aliases are in `.cargo/config.toml`. The exit code is 0 on success, 1 on failure, and 2 for a usage error.
 #![forbid(unsafe_code)]
@@ -13,7 +13,7 @@ use testbed::net::world::sandbox;
 use testbed::scenarios::Scenario;
 use testbed::support::cargo;
 use testbed::support::outcome::{Context, Result, Stop};
-use testbed::tools::{compose, fuzz, mutants, spec, verify};
+use testbed::tools::{compose, fuzz, mutants, package, spec, verify};
 use testbed::{bench, chaos, model, scenarios};
 
 #[derive(Parser, Debug)]
@@ -109,6 +109,8 @@ enum Command {
         #[arg(long, hide = true)]
         built: bool,
     },
+    /// Build the Debian package in target/debian
+    PackageDeb,
     /// Show which requirements have code and tests
     Spec {
         /// List every requirement, not only the totals
@@ -179,6 +181,7 @@ fn run(command: Command) -> Result<bool> {
             run_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), ..drawn }, built)
         }
         Command::Compose { act: action } => run_compose(action).map(|()| true),
+        Command::PackageDeb => package::deb().map(|()| true),
         Command::Spec { all } => {
             let coverage = spec::cover(&testbed::support::root())?;
             print!("{}", coverage.table(all));
@@ -242,7 +245,6 @@ fn run_compose(action: ComposeAction) -> Result {
     let compose = compose::Compose::find()?;
     match action {
         ComposeAction::Up => {
-            cargo::build_program()?;
             compose.up()?;
             print!("{}", compose.status()?);
             println!(
@@ -255,10 +257,7 @@ fn run_compose(action: ComposeAction) -> Result {
         }
         ComposeAction::Status => print!("{}", compose.status()?),
         ComposeAction::Down => compose.down()?,
-        ComposeAction::Check => {
-            cargo::build_program()?;
-            compose::check()?;
-        }
+        ComposeAction::Check => compose::check()?,
     }
     Ok(())
 }

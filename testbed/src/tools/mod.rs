@@ -4,5 +4,6 @@ pub mod compose;
 pub mod fuzz;
 pub mod lanes;
 pub mod mutants;
+pub mod package;
 pub mod spec;
 pub mod verify;

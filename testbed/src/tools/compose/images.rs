@@ -1,12 +1,13 @@
-//! Builds the images without a registry: the bases from Debian packages, the program from this workspace.
+//! Builds the images without a registry: the bases from Debian packages, the release binary from this workspace.
 
 use std::path::Path;
 use std::process::Command;
 
 use super::docker;
-use crate::net::world::{pontoon, sandbox};
+use crate::net::world::sandbox;
 use crate::support::outcome::{Context, Result};
 use crate::support::{exec, root};
+use crate::tools::package;
 
 const BASE: &str = "pontoon/base";
 const CLIENT_BASE: &str = "pontoon/client-base";
@@ -41,7 +42,7 @@ pub fn make() -> Result {
         std::fs::copy(&path, scripts.join(name)).context(path.display())?;
     }
     let program = context.path().join("pontoon");
-    std::fs::copy(pontoon::program()?, &program).context("the program")?;
+    std::fs::copy(package::release_program()?, &program).context("the program")?;
     exec::run(Command::new("strip").arg(&program))?;
     let dockerfile = scripts.join("Dockerfile");
     for target in ["gateway", "client", "server"] {
