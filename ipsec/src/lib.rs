@@ -10,6 +10,7 @@
 //!   ike        the IKE engine: takes a record and an input, returns a `Decision`; changes nothing
 //!   radius     RADIUS packets: authentication, accounting, dynamic authorization
 //!   esp        packet processing: sequence numbers, windows, selectors, encapsulation
+//!   proto      the protobuf messages, generated from `proto/*.proto`
 //!   mutants    faults that a test build can inject, to check that the tests detect them
 //!   tiny       limits that a test build can shrink, so that they are reached quickly
 //! ```
@@ -29,6 +30,7 @@ pub mod ike;
 pub mod limits;
 pub mod mutants;
 pub mod policy;
+mod proto;
 pub mod radius;
 pub mod record;
 pub mod spec;

@@ -14,8 +14,9 @@ use crypto::tls::Server;
 use prost::Message;
 
 use crate::policy::Identity;
+use crate::proto::handover as pb;
 use crate::radius::Granted;
-use crate::record::codec::{ike_keys, need, pb as record_pb, read_ike_keys, secret};
+use crate::record::codec::{ike_keys, need, read_ike_keys, secret};
 use crate::record::{DecodeError, IkeSuite, Path, Side};
 use crate::types::{MessageId, Millis, Spi};
 use crate::{limits, wire};
@@ -26,6 +27,14 @@ use super::eap::{Eap, Stage, User};
 use super::keys::IntAuth;
 use super::responder::half_open::{Announced, HalfOpen, Progress};
 use super::{Context, Endpoint, sa};
+
+// The values of `pb::Eap::stage`.
+const STAGE_IDENTITY: u32 = 1;
+const STAGE_CHALLENGE_RESPONSE: u32 = 2;
+const STAGE_RESULT_ACK: u32 = 3;
+const STAGE_AUTH: u32 = 4;
+const STAGE_RADIUS: u32 = 5;
+const STAGE_TLS: u32 = 6;
 
 impl Endpoint {
     /// Exports all half-open SAs, except those that wait for a commit: the log carries these.
@@ -67,7 +76,7 @@ impl Endpoint {
         if spi.segment() != self.guard.segment || established || it.age_ms >= limits::HALF_OPEN_MS {
             return Ok(());
         }
-        let progress = read_progress(it.expected, it.failure, it.answer, it.eap)?;
+        let progress = read_progress(it.expected, it.failure, it.last_response, it.eap)?;
         let (keys, int_auth) = (read_ike_keys(it.keys)?, IntAuth(it.int_auth));
         let length_error = DecodeError("keys of the suite's lengths");
         // Updates may be duplicated or reordered. Keep the sealer if the keys are unchanged: a second counter would
@@ -129,33 +138,33 @@ fn encode_half_open(it: &HalfOpen, ctx: &Context<'_>) -> pb::HalfOpen {
         age_ms: ctx.now.since(it.created),
         failure: last_response.clone().filter(|_| *failed),
         expected: expected.0,
-        answer: last_response.clone().filter(|_| !*failed),
+        last_response: last_response.clone().filter(|_| !*failed),
         eap: eap.as_ref().map(encode_eap),
         int_auth: it.int_auth.0.clone(),
     }
 }
 
 fn encode_eap(eap: &Eap) -> pb::Eap {
-    let (mut course, mut talk) = (None, None);
+    let (mut radius, mut tls) = (None, None);
     let (stage, user) = match &eap.stage {
-        Stage::Identity => (pb::IDENTITY, None),
-        Stage::ChallengeResponse => (pb::ANSWER, None),
+        Stage::Identity => (STAGE_IDENTITY, None),
+        Stage::ChallengeResponse => (STAGE_CHALLENGE_RESPONSE, None),
         Stage::Radius(it) => {
-            course = Some(it.into());
-            (pb::PASSED, None)
+            radius = Some(it.into());
+            (STAGE_RADIUS, None)
         }
         Stage::Tls(it) => {
-            talk = Some(it.into());
-            (pb::TLS, it.user.as_ref())
+            tls = Some(it.into());
+            (STAGE_TLS, it.user.as_ref())
         }
-        Stage::ResultAck(user) => (pb::JUDGED, user.as_ref()),
-        Stage::Auth(user) => (pb::AUTH, Some(user)),
+        Stage::ResultAck(user) => (STAGE_RESULT_ACK, user.as_ref()),
+        Stage::Auth(user) => (STAGE_AUTH, Some(user)),
     };
-    let mut asked = Vec::new();
-    eap.first_request.emit(&mut asked);
+    let mut first_request = Vec::new();
+    eap.first_request.emit(&mut first_request);
     pb::Eap {
-        first: eap.first_request.first_type().0.into(),
-        asked,
+        first_payload_type: eap.first_request.first_type().0.into(),
+        first_request,
         connection: eap.connection.clone(),
         stage,
         user: user.map(|user| pb::User {
@@ -164,9 +173,9 @@ fn encode_eap(eap: &Eap) -> pb::Eap {
             admitted: user.admitted.as_ref().map(Into::into),
             certified: user.certified.as_ref().map(Into::into),
         }),
-        course,
-        talk,
-        alone: eap.eap_only,
+        radius,
+        tls,
+        eap_only: eap.eap_only,
     }
 }
 
@@ -175,7 +184,7 @@ fn encode_eap(eap: &Eap) -> pb::Eap {
 fn read_progress(
     expected: u32,
     failure: Option<Vec<u8>>,
-    answer: Option<Vec<u8>>,
+    last_response: Option<Vec<u8>>,
     eap: Option<pb::Eap>,
 ) -> Result<Progress, DecodeError> {
     let failed = failure.is_some();
@@ -183,23 +192,28 @@ fn read_progress(
         0 => MessageId(Progress::FIRST.0 + u32::from(failed)),
         expected => MessageId(expected),
     };
-    Ok(Progress { expected, last_response: failure.or(answer), failed, eap: eap.map(read_eap).transpose()? })
+    Ok(Progress {
+        expected,
+        last_response: failure.or(last_response),
+        failed,
+        eap: eap.map(read_eap).transpose()?,
+    })
 }
 
 fn read_eap(it: pb::Eap) -> Result<Eap, DecodeError> {
-    let first = u8::try_from(it.first).map_err(|_| DecodeError("a payload type"))?;
-    let first_request = wire::Payloads::parse(wire::PayloadType(first), &it.asked);
+    let first = u8::try_from(it.first_payload_type).map_err(|_| DecodeError("a payload type"))?;
+    let first_request = wire::Payloads::parse(wire::PayloadType(first), &it.first_request);
     let stage = match (it.stage, it.user.map(read_user).transpose()?) {
-        (pb::IDENTITY, _) => Stage::Identity,
-        (pb::ANSWER, _) => Stage::ChallengeResponse,
-        (pb::PASSED, _) => Stage::Radius(need(it.course, "the RADIUS state")?.try_into()?),
-        (pb::TLS, user) => Stage::Tls(TlsSession { user, ..need(it.talk, "the EAP-TLS state")?.into() }),
-        (pb::JUDGED, user) => Stage::ResultAck(user),
-        (pb::AUTH, Some(user)) => Stage::Auth(user),
+        (STAGE_IDENTITY, _) => Stage::Identity,
+        (STAGE_CHALLENGE_RESPONSE, _) => Stage::ChallengeResponse,
+        (STAGE_RADIUS, _) => Stage::Radius(need(it.radius, "the RADIUS state")?.try_into()?),
+        (STAGE_TLS, user) => Stage::Tls(TlsSession { user, ..need(it.tls, "the EAP-TLS state")?.into() }),
+        (STAGE_RESULT_ACK, user) => Stage::ResultAck(user),
+        (STAGE_AUTH, Some(user)) => Stage::Auth(user),
         _ => return Err(DecodeError("an EAP stage")),
     };
     let first_request = first_request.map_err(|_| DecodeError("an IKE_AUTH"))?;
-    Ok(Eap { first_request, connection: it.connection, eap_only: it.alone, stage })
+    Ok(Eap { first_request, connection: it.connection, eap_only: it.eap_only, stage })
 }
 
 fn read_user(it: pb::User) -> Result<User, DecodeError> {
@@ -209,9 +223,9 @@ fn read_user(it: pb::User) -> Result<User, DecodeError> {
     Ok(User { id, key: Secret::from(it.key), admitted, certified })
 }
 
-impl From<&RadiusState> for pb::Course {
+impl From<&RadiusState> for pb::RadiusState {
     fn from(it: &RadiusState) -> Self {
-        pb::Course {
+        pb::RadiusState {
             radius: it.radius.clone(),
             user: it.user.clone(),
             server: it.server.map(|server| server.to_string()),
@@ -221,9 +235,9 @@ impl From<&RadiusState> for pb::Course {
     }
 }
 
-impl TryFrom<pb::Course> for RadiusState {
+impl TryFrom<pb::RadiusState> for RadiusState {
     type Error = DecodeError;
-    fn try_from(it: pb::Course) -> Result<Self, DecodeError> {
+    fn try_from(it: pb::RadiusState) -> Result<Self, DecodeError> {
         let server = it.server.map(|server| server.parse().map_err(|_| DecodeError("a RADIUS server")));
         Ok(RadiusState {
             radius: it.radius,
@@ -235,195 +249,53 @@ impl TryFrom<pb::Course> for RadiusState {
     }
 }
 
-impl From<&TlsSession> for pb::Talk {
+impl From<&TlsSession> for pb::TlsSession {
     fn from(it: &TlsSession) -> Self {
-        let (name, gathered, rest) = (it.name.clone(), it.received.clone(), it.unsent.clone());
+        let (name, received, unsent) = (it.name.clone(), it.received.clone(), it.unsent.clone());
         let server = it.server.as_ref().map(|server| pb::TlsServer {
             seed: secret(&server.seed),
-            heard: server.flights.clone(),
+            flights: server.flights.clone(),
             signature: server.signature.clone(),
         });
-        pb::Talk { name, server, gathered, rest }
+        pb::TlsSession { name, server, received, unsent }
     }
 }
 
-impl From<pb::Talk> for TlsSession {
-    fn from(it: pb::Talk) -> Self {
+impl From<pb::TlsSession> for TlsSession {
+    fn from(it: pb::TlsSession) -> Self {
         let server = it.server.map(|server| Server {
             seed: Secret::from(server.seed),
-            flights: server.heard,
+            flights: server.flights,
             signature: server.signature,
         });
-        TlsSession { name: it.name, server, received: it.gathered, unsent: it.rest, user: None }
+        TlsSession { name: it.name, server, received: it.received, unsent: it.unsent, user: None }
     }
 }
 
-impl From<&Authorization> for pb::Admitted {
+impl From<&Authorization> for pb::Authorization {
     fn from(it: &Authorization) -> Self {
-        pb::Admitted {
+        pb::Authorization {
             radius: it.radius.clone(),
             user: it.user.clone(),
             addresses: it.granted.addresses.iter().map(ToString::to_string).collect(),
             class: it.granted.class.clone(),
-            lasts_s: it.granted.session_timeout_s,
+            session_timeout_s: it.granted.session_timeout_s,
             interim_s: it.granted.interim_s,
         }
     }
 }
 
-impl TryFrom<pb::Admitted> for Authorization {
+impl TryFrom<pb::Authorization> for Authorization {
     type Error = DecodeError;
-    fn try_from(it: pb::Admitted) -> Result<Self, DecodeError> {
+    fn try_from(it: pb::Authorization) -> Result<Self, DecodeError> {
         let addresses: Result<_, _> = it.addresses.iter().map(|address| address.parse()).collect();
         let granted = Granted {
             addresses: addresses.map_err(|_| DecodeError("an inner address"))?,
             class: it.class,
-            session_timeout_s: it.lasts_s,
+            session_timeout_s: it.session_timeout_s,
             interim_s: it.interim_s,
         };
         Ok(Authorization { radius: it.radius, user: it.user, granted })
-    }
-}
-
-mod pb {
-    use super::record_pb::{Id, Path, Suite};
-
-    /// Stages of EAP.
-    pub const IDENTITY: u32 = 1;
-    pub const ANSWER: u32 = 2;
-    pub const JUDGED: u32 = 3;
-    pub const AUTH: u32 = 4;
-    pub const PASSED: u32 = 5;
-    pub const TLS: u32 = 6;
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Handover {
-        #[prost(message, repeated, tag = "1")]
-        pub half_open: Vec<HalfOpen>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct HalfOpen {
-        #[prost(fixed64, tag = "1")]
-        pub spi: u64,
-        #[prost(fixed64, tag = "2")]
-        pub peer_spi: u64,
-        #[prost(message, optional, tag = "3")]
-        pub path: Option<Path>,
-        #[prost(message, optional, tag = "4")]
-        pub suite: Option<Suite>,
-        /// d, ai, ar, ei, er, pi, pr
-        #[prost(bytes = "vec", repeated, tag = "5")]
-        pub keys: Vec<Vec<u8>>,
-        #[prost(bytes = "vec", tag = "6")]
-        pub request: Vec<u8>,
-        #[prost(bytes = "vec", tag = "7")]
-        pub reply: Vec<u8>,
-        #[prost(bytes = "vec", tag = "8")]
-        pub nonce_i: Vec<u8>,
-        #[prost(bytes = "vec", tag = "9")]
-        pub nonce_r: Vec<u8>,
-        #[prost(uint64, tag = "10")]
-        pub age_ms: u64,
-        // Tag 11 is reserved.
-        #[prost(bytes = "vec", optional, tag = "12")]
-        pub failure: Option<Vec<u8>>,
-        #[prost(uint32, tag = "13")]
-        pub expected: u32,
-        #[prost(bytes = "vec", optional, tag = "14")]
-        pub answer: Option<Vec<u8>>,
-        #[prost(message, optional, tag = "15")]
-        pub eap: Option<Eap>,
-        #[prost(bytes = "vec", tag = "30")]
-        pub int_auth: Vec<u8>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Eap {
-        /// The type of the first payload of `asked`.
-        #[prost(uint32, tag = "1")]
-        pub first: u32,
-        #[prost(bytes = "vec", tag = "2")]
-        pub asked: Vec<u8>,
-        #[prost(string, tag = "3")]
-        pub connection: String,
-        #[prost(uint32, tag = "4")]
-        pub stage: u32,
-        #[prost(message, optional, tag = "5")]
-        pub user: Option<User>,
-        #[prost(message, optional, tag = "6")]
-        pub course: Option<Course>,
-        #[prost(message, optional, tag = "7")]
-        pub talk: Option<Talk>,
-        #[prost(bool, tag = "8")]
-        pub alone: bool,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct User {
-        #[prost(message, optional, tag = "1")]
-        pub id: Option<Id>,
-        #[prost(bytes = "vec", tag = "2")]
-        pub key: Vec<u8>,
-        #[prost(message, optional, tag = "3")]
-        pub admitted: Option<Admitted>,
-        #[prost(message, optional, tag = "4")]
-        pub certified: Option<crate::record::codec::pb::Certified>,
-    }
-
-    /// The state of a conversation with a RADIUS server.
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Course {
-        #[prost(string, tag = "1")]
-        pub radius: String,
-        #[prost(bytes = "vec", tag = "2")]
-        pub user: Vec<u8>,
-        #[prost(string, optional, tag = "3")]
-        pub server: Option<String>,
-        #[prost(bytes = "vec", optional, tag = "4")]
-        pub state: Option<Vec<u8>>,
-        #[prost(uint32, tag = "5")]
-        pub identifier: u32,
-    }
-
-    /// The state of an EAP-TLS handshake.
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Talk {
-        #[prost(bytes = "vec", tag = "1")]
-        pub name: Vec<u8>,
-        #[prost(message, optional, tag = "2")]
-        pub server: Option<TlsServer>,
-        #[prost(bytes = "vec", tag = "3")]
-        pub gathered: Vec<u8>,
-        #[prost(bytes = "vec", tag = "4")]
-        pub rest: Vec<u8>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct TlsServer {
-        #[prost(bytes = "vec", tag = "1")]
-        pub seed: Vec<u8>,
-        #[prost(bytes = "vec", repeated, tag = "2")]
-        pub heard: Vec<Vec<u8>>,
-        #[prost(bytes = "vec", optional, tag = "3")]
-        pub signature: Option<Vec<u8>>,
-    }
-
-    /// The authorization from a RADIUS server.
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Admitted {
-        #[prost(string, tag = "1")]
-        pub radius: String,
-        #[prost(bytes = "vec", tag = "2")]
-        pub user: Vec<u8>,
-        #[prost(string, repeated, tag = "3")]
-        pub addresses: Vec<String>,
-        #[prost(bytes = "vec", repeated, tag = "4")]
-        pub class: Vec<Vec<u8>>,
-        #[prost(uint32, optional, tag = "5")]
-        pub lasts_s: Option<u32>,
-        #[prost(uint32, optional, tag = "6")]
-        pub interim_s: Option<u32>,
     }
 }
 
@@ -459,7 +331,7 @@ mod tests {
     fn golden_half_open_in_eap() {
         let id = Identity::parse("anna");
         let user = || User { id: id.clone(), key: Secret::from([7; 64]), admitted: None, certified: None };
-        let asked = wire::Payloads::default().with(wire::Payload::IdI(wire::Id::new(&id)));
+        let first_request = wire::Payloads::default().with(wire::Payload::IdI(wire::Id::new(&id)));
         let stages = [
             Stage::Identity,
             Stage::ChallengeResponse,
@@ -470,15 +342,15 @@ mod tests {
         let written = |stage: &Stage| {
             let eap_only = matches!(stage, Stage::Tls(_));
             let eap = Eap {
-                first_request: asked.clone(),
+                first_request: first_request.clone(),
                 connection: "staff".into(),
                 eap_only,
                 stage: stage.clone(),
             };
-            let (expected, answer) = (3, Some(vec![6; 30]));
-            pb::HalfOpen { expected, answer, eap: Some(encode_eap(&eap)), ..pb::HalfOpen::default() }
+            let (expected, last_response) = (3, Some(vec![6; 30]));
+            pb::HalfOpen { expected, last_response, eap: Some(encode_eap(&eap)), ..pb::HalfOpen::default() }
         };
-        let course = RadiusState {
+        let radius = RadiusState {
             radius: "corp".into(),
             user: b"Anna".to_vec(),
             server: Some("10.10.0.5:1812".parse().unwrap()),
@@ -492,14 +364,14 @@ mod tests {
             interim_s: Some(60),
         };
         let admitted = Authorization { radius: "corp".into(), user: b"Anna".to_vec(), granted };
-        let by_radius = [Stage::Radius(course), Stage::Auth(User { admitted: Some(admitted), ..user() })];
+        let by_radius = [Stage::Radius(radius), Stage::Auth(User { admitted: Some(admitted), ..user() })];
         let flights = vec![vec![1; 200], vec![2; 300]];
         let server = Some(Server { seed: Secret::from([3; 32]), flights, signature: Some(vec![4; 64]) });
         let (name, received, unsent) = (b"anna".to_vec(), vec![5; 100], vec![6; 40]);
-        let talk = TlsSession { name: name.clone(), server, received, unsent, user: None };
+        let tls = TlsSession { name: name.clone(), server, received, unsent, user: None };
         let proven = User { certified: Some(samples::certified()), ..user() };
         let failed = TlsSession { name, unsent: vec![7; 50], user: Some(proven), ..TlsSession::default() };
-        let by_tls = [Stage::Tls(talk), Stage::Tls(failed)];
+        let by_tls = [Stage::Tls(tls), Stage::Tls(failed)];
         let all = [
             ("half-open-eap.v1.bin", stages.to_vec()),
             ("half-open-radius.v1.bin", by_radius.to_vec()),
@@ -510,10 +382,11 @@ mod tests {
             let old = golden::same(file, &handover.encode_to_vec());
             let old = pb::Handover::decode(&old[..]).unwrap().half_open;
             for (it, stage) in old.into_iter().zip(stages) {
-                let progress = read_progress(it.expected, it.failure, it.answer, it.eap).unwrap();
+                let progress = read_progress(it.expected, it.failure, it.last_response, it.eap).unwrap();
                 assert_eq!((progress.expected, progress.failed), (MessageId(3), false));
                 let eap_only = matches!(stage, Stage::Tls(_));
-                let eap = Eap { first_request: asked.clone(), connection: "staff".into(), eap_only, stage };
+                let eap =
+                    Eap { first_request: first_request.clone(), connection: "staff".into(), eap_only, stage };
                 assert_eq!(progress.eap, Some(eap));
             }
         }

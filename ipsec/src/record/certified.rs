@@ -4,17 +4,18 @@ use crypto::certificate::{CertificationPath, IssuerId, PathLink};
 
 use super::codec::{DecodeError, pb};
 
-impl From<&CertificationPath> for pb::Certified {
+impl From<&CertificationPath> for pb::CertificationPath {
     fn from(path: &CertificationPath) -> Self {
-        let link = |link: &PathLink| pb::Link { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
-        pb::Certified { links: path.links.iter().map(link).collect(), until: path.until }
+        let link =
+            |link: &PathLink| pb::PathLink { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
+        pb::CertificationPath { links: path.links.iter().map(link).collect(), until: path.until }
     }
 }
 
-impl TryFrom<pb::Certified> for CertificationPath {
+impl TryFrom<pb::CertificationPath> for CertificationPath {
     type Error = DecodeError;
-    fn try_from(path: pb::Certified) -> Result<Self, DecodeError> {
-        let link = |link: pb::Link| {
+    fn try_from(path: pb::CertificationPath) -> Result<Self, DecodeError> {
+        let link = |link: pb::PathLink| {
             let issuer = link.issuer.try_into().map_err(|_| DecodeError("certificate issuer"))?;
             Ok(PathLink { issuer: IssuerId(issuer), serial: link.serial })
         };

@@ -1,7 +1,7 @@
 //! The protobuf encoding of records and changes, used in the log, in snapshots and between nodes.
 //!
-//! Tags are never reused. An unknown number is an error and is never skipped: a node that does not understand a change
-//! must stop rather than diverge from the others.
+//! `proto/record.proto` defines the messages. An unknown number is an error and is never skipped: a node that does not
+//! understand a change must stop rather than diverge from the others.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,6 +12,7 @@ use crypto::prf::Prf;
 use prost::Message;
 
 use crate::policy::{IdKind, Identity, Selector};
+pub(super) use crate::proto::record as pb;
 use crate::types::{ChildSpi, Epoch, EspSeq, Incarnation, MessageId, Millis, Revision, Segment, Spi};
 
 use super::used_secret::{read_keys, write_keys};
@@ -53,7 +54,6 @@ impl Change {
 
 mod follow_up;
 mod outstanding;
-pub(crate) mod pb;
 mod steps;
 
 /// Generates both conversions between an enum and its stored numbers. Numbers are never reused.
@@ -203,7 +203,7 @@ impl TryFrom<pb::Path> for Path {
 
 impl From<&Mobility> for pb::Mobility {
     fn from(mobility: &Mobility) -> Self {
-        pb::Mobility { path: Some((&mobility.path).into()), unproven: mobility.unverified.map(|id| id.0) }
+        pb::Mobility { path: Some((&mobility.path).into()), unverified: mobility.unverified.map(|id| id.0) }
     }
 }
 
@@ -211,7 +211,7 @@ impl TryFrom<pb::Mobility> for Mobility {
     type Error = DecodeError;
     fn try_from(mobility: pb::Mobility) -> Result<Self> {
         let path = need(mobility.path, "a path")?.try_into()?;
-        Ok(Mobility { path, unverified: mobility.unproven.map(MessageId) })
+        Ok(Mobility { path, unverified: mobility.unverified.map(MessageId) })
     }
 }
 

@@ -2,15 +2,15 @@
 
 use super::*;
 
-impl From<&PendingSa> for pb::HalfMade {
+impl From<&PendingSa> for pb::PendingSa {
     fn from(it: &PendingSa) -> Self {
-        let mut written = pb::HalfMade {
+        let mut written = pb::PendingSa {
             nonce_i: it.nonce_i.clone(),
             nonce_r: it.nonce_r.clone(),
             first: secret(&it.secrets.first),
-            further: secret(&it.secrets.additional),
+            additional: secret(&it.secrets.additional),
             done: it.done,
-            ..pb::HalfMade::default()
+            ..pb::PendingSa::default()
         };
         match &it.sa {
             AgreedSa::Ike { spi, peer_spi, suite } => {
@@ -22,9 +22,9 @@ impl From<&PendingSa> for pb::HalfMade {
     }
 }
 
-impl TryFrom<pb::HalfMade> for PendingSa {
+impl TryFrom<pb::PendingSa> for PendingSa {
     type Error = DecodeError;
-    fn try_from(it: pb::HalfMade) -> Result<Self> {
+    fn try_from(it: pb::PendingSa) -> Result<Self> {
         let sa = match it.child {
             Some(child) => AgreedSa::Child(Box::new(child.try_into()?)),
             None => AgreedSa::Ike {
@@ -33,21 +33,22 @@ impl TryFrom<pb::HalfMade> for PendingSa {
                 suite: need(it.suite, "a suite")?.try_into()?,
             },
         };
-        let secrets = SharedSecrets { first: Secret::from(it.first), additional: Secret::from(it.further) };
+        let secrets =
+            SharedSecrets { first: Secret::from(it.first), additional: Secret::from(it.additional) };
         Ok(PendingSa { sa, nonce_i: it.nonce_i, nonce_r: it.nonce_r, secrets, done: it.done })
     }
 }
 
-impl From<&AwaitedFollowUp> for pb::Awaited {
+impl From<&AwaitedFollowUp> for pb::AwaitedFollowUp {
     fn from(it: &AwaitedFollowUp) -> Self {
-        pb::Awaited { half_made: Some((&it.pending).into()), link: it.link.clone(), since: it.since.0 }
+        pb::AwaitedFollowUp { pending: Some((&it.pending).into()), link: it.link.clone(), since: it.since.0 }
     }
 }
 
-impl TryFrom<pb::Awaited> for AwaitedFollowUp {
+impl TryFrom<pb::AwaitedFollowUp> for AwaitedFollowUp {
     type Error = DecodeError;
-    fn try_from(it: pb::Awaited) -> Result<Self> {
-        let pending = need(it.half_made, "a pending SA")?.try_into()?;
+    fn try_from(it: pb::AwaitedFollowUp) -> Result<Self> {
+        let pending = need(it.pending, "a pending SA")?.try_into()?;
         Ok(AwaitedFollowUp { pending, link: it.link, since: Millis(it.since) })
     }
 }
@@ -55,9 +56,9 @@ impl TryFrom<pb::Awaited> for AwaitedFollowUp {
 impl From<&FollowUp> for pb::FollowUp {
     fn from(it: &FollowUp) -> Self {
         pb::FollowUp {
-            half_made: Some((&it.pending).into()),
+            pending: Some((&it.pending).into()),
             private: secret(&it.private),
-            crossed: it.collision.map(|spi| spi.0),
+            collision: it.collision.map(|spi| spi.0),
         }
     }
 }
@@ -65,7 +66,7 @@ impl From<&FollowUp> for pb::FollowUp {
 impl TryFrom<pb::FollowUp> for FollowUp {
     type Error = DecodeError;
     fn try_from(it: pb::FollowUp) -> Result<Self> {
-        let pending = need(it.half_made, "a pending SA")?.try_into()?;
-        Ok(FollowUp { pending, private: Secret::from(it.private), collision: it.crossed.map(Spi) })
+        let pending = need(it.pending, "a pending SA")?.try_into()?;
+        Ok(FollowUp { pending, private: Secret::from(it.private), collision: it.collision.map(Spi) })
     }
 }

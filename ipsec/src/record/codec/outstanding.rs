@@ -23,7 +23,7 @@ impl From<&Outstanding> for pb::Outstanding {
                 let Authentication { init_response, nonce_r, int_auth, child } = &**ours;
                 (it.purpose, it.rekey) = (8, Some(child.into()));
                 it.authentication = Some(pb::Authentication {
-                    answer: init_response.clone(),
+                    init_response: init_response.clone(),
                     nonce_r: nonce_r.clone(),
                     int_auth: int_auth.clone(),
                 });
@@ -49,7 +49,7 @@ impl TryFrom<pb::Outstanding> for Outstanding {
             6 => Purpose::Routability { cookie: outstanding.cookie },
             7 => Purpose::NewChild(Box::new(rekey?.try_into()?)),
             8 => {
-                let pb::Authentication { answer: init_response, nonce_r, int_auth } =
+                let pb::Authentication { init_response, nonce_r, int_auth } =
                     need(outstanding.authentication, "an authentication")?;
                 let child = rekey?.try_into()?;
                 Purpose::Authenticate(Box::new(Authentication { init_response, nonce_r, int_auth, child }))
@@ -64,14 +64,15 @@ impl TryFrom<pb::Outstanding> for Outstanding {
 impl From<&ChildRekey> for pb::Rekey {
     fn from(rekey: &ChildRekey) -> Self {
         let (group, private) = private_key(rekey.private.as_ref());
-        let crossed = rekey.collision.as_ref();
+        let collision = rekey.collision.as_ref();
         pb::Rekey {
             old_spi: rekey.old_spi_in.0.into(),
             new_spi: rekey.new_spi_in.0.into(),
             nonce: rekey.nonce.clone(),
             group,
             private,
-            crossed: crossed.map(|(nonce, spi)| pb::Crossed { nonce: nonce.clone(), spi: spi.0.into() }),
+            collision: collision
+                .map(|(nonce, spi)| pb::RekeyCollision { nonce: nonce.clone(), spi: spi.0.into() }),
             child: String::new(),
             additional: additional_numbers(rekey.additional),
         }
@@ -81,14 +82,14 @@ impl From<&ChildRekey> for pb::Rekey {
 impl TryFrom<pb::Rekey> for ChildRekey {
     type Error = DecodeError;
     fn try_from(rekey: pb::Rekey) -> Result<Self> {
-        let crossed = rekey.crossed.map(|crossed| Ok((crossed.nonce, child_spi(crossed.spi)?)));
+        let collision = rekey.collision.map(|collision| Ok((collision.nonce, child_spi(collision.spi)?)));
         Ok(ChildRekey {
             old_spi_in: child_spi(rekey.old_spi)?,
             new_spi_in: child_spi(rekey.new_spi)?,
             nonce: rekey.nonce,
             private: optional_group(rekey.group)?.map(|group| (group, Secret::from(rekey.private))),
             additional: additional_of(&rekey.additional)?,
-            collision: crossed.transpose()?,
+            collision: collision.transpose()?,
         })
     }
 }
@@ -96,14 +97,14 @@ impl TryFrom<pb::Rekey> for ChildRekey {
 impl From<&IkeRekey> for pb::Rekey {
     fn from(rekey: &IkeRekey) -> Self {
         let (group, private) = private_key(Some(&rekey.private));
-        let crossed = rekey.collision.as_ref();
+        let collision = rekey.collision.as_ref();
         pb::Rekey {
             old_spi: 0,
             new_spi: rekey.new_spi.0,
             nonce: rekey.nonce.clone(),
             group,
             private,
-            crossed: crossed.map(|(nonce, spi)| pb::Crossed { nonce: nonce.clone(), spi: spi.0 }),
+            collision: collision.map(|(nonce, spi)| pb::RekeyCollision { nonce: nonce.clone(), spi: spi.0 }),
             child: String::new(),
             additional: Vec::new(),
         }
@@ -117,7 +118,7 @@ impl TryFrom<pb::Rekey> for IkeRekey {
             new_spi: Spi(rekey.new_spi),
             nonce: rekey.nonce,
             private: (group_of(rekey.group)?, Secret::from(rekey.private)),
-            collision: rekey.crossed.map(|crossed| (crossed.nonce, Spi(crossed.spi))),
+            collision: rekey.collision.map(|collision| (collision.nonce, Spi(collision.spi))),
         })
     }
 }
@@ -131,7 +132,7 @@ impl From<&NewChild> for pb::Rekey {
             nonce: child.nonce.clone(),
             group,
             private,
-            crossed: None,
+            collision: None,
             child: child.name.clone(),
             additional: additional_numbers(child.additional),
         }

@@ -45,16 +45,16 @@ impl From<&Step> for pb::Kind {
                 pb::Kind::Supersede(pb::Supersede { spi: spi.0, silently: *silently })
             }
             Step::Responded { message_id, octets } => {
-                pb::Kind::Answered(pb::Reply { message_id: message_id.0, octets: octets.clone() })
+                pb::Kind::Responded(pb::Reply { message_id: message_id.0, octets: octets.clone() })
             }
-            Step::Requested(outstanding) => pb::Kind::Asked((&**outstanding).into()),
+            Step::Requested(outstanding) => pb::Kind::Requested((&**outstanding).into()),
             Step::Synchronised { expected, next_request, skip } => {
                 let (expected, next_request) = (expected.0, next_request.0);
                 pb::Kind::Synchronised(pb::Synchronised { expected, next_request, skip: *skip })
             }
             Step::Concluded { message_id } => pb::Kind::Concluded(message_id.0),
             Step::RekeyCollision { nonce, spi } => {
-                pb::Kind::Crossed(pb::Crossed { nonce: nonce.clone(), spi: *spi })
+                pb::Kind::RekeyCollision(pb::RekeyCollision { nonce: nonce.clone(), spi: *spi })
             }
             Step::AddChild(child) => pb::Kind::AddChild((&**child).into()),
             Step::SetChildPhase { spi_in, phase } => {
@@ -74,7 +74,7 @@ impl From<&Step> for pb::Kind {
             Step::Await(awaited) => {
                 pb::Kind::Await(pb::Await { awaited: awaited.as_deref().map(Into::into) })
             }
-            Step::SetKeys(keys, secrets) => pb::Kind::Mixed(pb::Keys { keys: write_keys(keys, secrets) }),
+            Step::SetKeys(keys, secrets) => pb::Kind::SetKeys(pb::Keys { keys: write_keys(keys, secrets) }),
             Step::Certified(path) => pb::Kind::Certified((&**path).into()),
             Step::Remove { why } => pb::Kind::Remove(why_number(*why)),
         }
@@ -87,16 +87,18 @@ impl TryFrom<pb::Kind> for Step {
         Ok(match kind {
             pb::Kind::Establish(record) => Step::Establish(Box::new(record.try_into()?)),
             pb::Kind::Supersede(it) => Step::Supersede { spi: Spi(it.spi), silently: it.silently },
-            pb::Kind::Answered(reply) => {
+            pb::Kind::Responded(reply) => {
                 Step::Responded { message_id: MessageId(reply.message_id), octets: reply.octets }
             }
-            pb::Kind::Asked(outstanding) => Step::Requested(Box::new(outstanding.try_into()?)),
+            pb::Kind::Requested(outstanding) => Step::Requested(Box::new(outstanding.try_into()?)),
             pb::Kind::Synchronised(pb::Synchronised { expected, next_request, skip }) => {
                 let (expected, next_request) = (MessageId(expected), MessageId(next_request));
                 Step::Synchronised { expected, next_request, skip }
             }
             pb::Kind::Concluded(message_id) => Step::Concluded { message_id: MessageId(message_id) },
-            pb::Kind::Crossed(crossed) => Step::RekeyCollision { nonce: crossed.nonce, spi: crossed.spi },
+            pb::Kind::RekeyCollision(collision) => {
+                Step::RekeyCollision { nonce: collision.nonce, spi: collision.spi }
+            }
             pb::Kind::AddChild(child) => Step::AddChild(Box::new(child.try_into()?)),
             pb::Kind::SetChildPhase(it) => Step::SetChildPhase {
                 spi_in: ChildSpi(it.spi_in),
@@ -116,7 +118,7 @@ impl TryFrom<pb::Kind> for Step {
             pb::Kind::Await(it) => {
                 Step::Await(it.awaited.map(|awaited| awaited.try_into().map(Box::new)).transpose()?)
             }
-            pb::Kind::Mixed(it) => {
+            pb::Kind::SetKeys(it) => {
                 let (keys, secrets) = read_keys(it.keys)?;
                 Step::SetKeys(Box::new(keys), secrets)
             }
