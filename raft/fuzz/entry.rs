@@ -10,9 +10,9 @@ use prost::Message;
 
 use crate::join::{JoinToken, message};
 use crate::pki::PublicKey;
+use crate::proto::store as pb;
 use crate::state::{Command, State};
 use crate::store::Payload;
-use crate::store::codec::PayloadMessage;
 use crate::store::wal::frame as log;
 use crate::transport::message::{Body, Frame};
 use crate::transport::{Reply, Request};
@@ -62,8 +62,8 @@ pub fn join(data: &[u8]) {
     if let Ok(request) = message::Request::decode(data) {
         let _ = PublicKey::parse(&request.public_key).map(|key| key.hash());
     }
-    if let Ok(message::Answer { outcome: Some(message::Outcome::Refused(refused)) }) =
-        message::Answer::decode(data)
+    if let Ok(message::Response { outcome: Some(message::Outcome::Refused(refused)) }) =
+        message::Response::decode(data)
     {
         let _ = message::RefusalKind::from_number(refused.kind);
     }
@@ -75,7 +75,7 @@ pub fn join(data: &[u8]) {
 /// Fuzzes the unsealed payload of a log record.
 pub fn record(data: &[u8]) {
     let Ok(read) = Payload::decode(data) else { return };
-    let bytes = PayloadMessage::from(&read).encode_to_vec();
+    let bytes = pb::Payload::from(&read).encode_to_vec();
     assert_eq!(Payload::decode(&bytes).as_ref(), Ok(&read));
     payload(&read);
 }

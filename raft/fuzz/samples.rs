@@ -10,8 +10,8 @@ use prost::Message;
 
 use crate::join::{JoinToken, message};
 use crate::pki::NodeKey;
+use crate::proto::store as pb;
 use crate::state::{Command, NodeId};
-use crate::store::codec::PayloadMessage;
 use crate::store::{Entry, LogId, Members, Payload, Peer, Vote};
 use crate::transport::message::{Body, Frame, Hello};
 use crate::transport::{
@@ -40,7 +40,7 @@ fn payloads() -> [Payload; 3] {
 
 fn records() -> Vec<Sample> {
     let record = |(number, payload): (usize, &Payload)| {
-        ("record", format!("payload-{number}"), PayloadMessage::from(payload).encode_to_vec())
+        ("record", format!("payload-{number}"), pb::Payload::from(payload).encode_to_vec())
     };
     payloads().iter().enumerate().map(record).collect()
 }
@@ -76,13 +76,20 @@ fn frames() -> Vec<Sample> {
         Reply::Proposed(Ok(41)),
         Reply::Proposed(Err(ProposalFailure::NotLeader(leader))),
     ];
-    let hello =
-        Hello { speaks_min: 1, speaks_max: 1, cluster: vec![1; 16], from: 2, to: 3, lane: 1, speaks: 1 };
+    let hello = Hello {
+        version_min: 1,
+        version_max: 1,
+        cluster: vec![1; 16],
+        from: 2,
+        to: 3,
+        lane: 1,
+        max_cluster_version: 1,
+    };
     let bodies = requests.iter().map(Body::from).chain(replies.iter().map(Body::from));
     let frame = |(number, body): (usize, Body)| {
         ("frame", format!("body-{number}"), Frame::new(number as u64, body).encode_to_vec())
     };
-    bodies.chain([Body::Hello(hello), Body::Ask(vec![2, 8, 1])]).enumerate().map(frame).collect()
+    bodies.chain([Body::Hello(hello), Body::RpcRequest(vec![2, 8, 1])]).enumerate().map(frame).collect()
 }
 
 fn joins() -> Vec<Sample> {
@@ -94,11 +101,11 @@ fn joins() -> Vec<Sample> {
         name: "edge-2".into(),
         address: "192.0.2.2:7400".into(),
         software: "0.1.0".into(),
-        speaks: 1,
+        max_version: 1,
         public_key: NodeKey::generate().expect("a key").public().as_bytes().to_vec(),
     };
     let refused = message::Refused { kind: message::RefusalKind::Later as u32, why: "not yet".into() };
-    let answer = message::Answer { outcome: Some(message::Outcome::Refused(refused)) };
+    let answer = message::Response { outcome: Some(message::Outcome::Refused(refused)) };
     vec![
         ("join", "token".into(), token.reveal().into_bytes()),
         ("join", "request".into(), request.encode_to_vec()),

@@ -3,6 +3,7 @@
 //! Each module may import only those listed above it; `testbed/tests/tidy/imports.rs` enforces the order.
 //!
 //! ```text
+//!   proto       the protobuf messages, generated from `proto/*.proto`
 //!   blocking    runs blocking work without stalling the runtime
 //!   metrics     latency histograms of commits and flushes
 //!   timing      Raft's timing profiles
@@ -35,6 +36,7 @@ pub mod join;
 pub mod metrics;
 pub mod pki;
 mod progress;
+mod proto;
 pub mod state;
 pub mod store;
 pub mod timing;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::message::{self, Answer, Outcome, RefusalKind, Request, VERSION};
+use super::message::{self, Outcome, RefusalKind, Request, Response, VERSION};
 use super::pin;
 use super::token::JoinToken;
 use crate::cluster::bootstrap::Admission;
@@ -92,14 +92,14 @@ pub async fn request_admission_over(
         name: applicant.me.name.clone(),
         address: applicant.me.address.clone(),
         software: applicant.me.software.clone(),
-        speaks: applicant.me.max_version,
+        max_version: applicant.me.max_version,
         public_key: applicant.key.public().as_bytes().to_vec(),
     };
     let exchange = async {
         let sent = message::send(&mut stream, &request).await;
         drop(Secret::from(request.secret));
         sent?;
-        message::receive::<Answer>(&mut stream).await
+        message::receive::<Response>(&mut stream).await
     };
     let broken = |why: String| JoinError::Broken { address: address.to_owned(), why };
     let answer = match tokio::time::timeout(timeout, exchange).await {
@@ -121,7 +121,7 @@ pub async fn request_admission_over(
 
 /// Checks that the admission matches the request.
 fn admission(applicant: &Applicant<'_>, admitted: message::Admitted) -> Result<Admission, String> {
-    let message::Admitted { cluster_name, node, certificate, authority: ca_certificate } = admitted;
+    let message::Admitted { cluster_name, node, certificate, ca_certificate } = admitted;
     if pki::fingerprint(&ca_certificate) != applicant.token.ca_fingerprint {
         return Err("the CA certificate does not match the token".into());
     }

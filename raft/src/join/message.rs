@@ -1,5 +1,5 @@
 //! The messages of the join protocol: one request and one response, each prefixed with its length (four octets,
-//! big-endian). Tags are never reused.
+//! big-endian). `proto/join.proto` defines them.
 
 use std::io;
 
@@ -7,69 +7,14 @@ use crypto::Secret;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+pub use crate::proto::join::response::Outcome;
+pub use crate::proto::join::{Admitted, Refused, Request, Response};
+
 /// The version of the join protocol.
 pub const VERSION: u32 = 1;
 
 /// The maximum length of a request or response, in bytes.
 const LEN_MAX: usize = 16 * 1024;
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Request {
-    #[prost(uint32, tag = "1")]
-    pub version: u32,
-    #[prost(fixed64, tag = "2")]
-    pub token: u64,
-    #[prost(bytes = "vec", tag = "3")]
-    pub secret: Vec<u8>,
-    #[prost(string, tag = "4")]
-    pub name: String,
-    #[prost(string, tag = "5")]
-    pub address: String,
-    #[prost(string, tag = "6")]
-    pub software: String,
-    #[prost(uint32, tag = "7")]
-    pub speaks: u32,
-    /// An uncompressed P-256 point.
-    #[prost(bytes = "vec", tag = "8")]
-    pub public_key: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Answer {
-    #[prost(oneof = "Outcome", tags = "1, 2")]
-    pub outcome: Option<Outcome>,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Outcome {
-    #[prost(message, tag = "1")]
-    Admitted(Admitted),
-    #[prost(message, tag = "2")]
-    Refused(Refused),
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Admitted {
-    #[prost(string, tag = "1")]
-    pub cluster_name: String,
-    #[prost(uint64, tag = "2")]
-    pub node: u64,
-    /// The node's certificate in DER. It contains the cluster id.
-    #[prost(bytes = "vec", tag = "3")]
-    pub certificate: Vec<u8>,
-    /// The CA certificate in DER.
-    #[prost(bytes = "vec", tag = "4")]
-    pub authority: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub struct Refused {
-    #[prost(uint32, tag = "1")]
-    pub kind: u32,
-    /// The reason, for display.
-    #[prost(string, tag = "2")]
-    pub why: String,
-}
 
 /// The kind of a refusal, which determines whether to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,20 +70,20 @@ mod tests {
             name: "edge-4".into(),
             address: "198.18.0.14:7400".into(),
             software: "0.1.0".into(),
-            speaks: 1,
+            max_version: 1,
             public_key: vec![4; 65],
         };
         let bytes = golden::same("join/request.v1.bin", &request.encode_to_vec());
         assert_eq!(Request::decode(bytes.as_slice()), Ok(request));
-        let (certificate, authority) = (vec![5; 40], vec![6; 50]);
-        let admitted = Admitted { cluster_name: "lyon".into(), node: 300, certificate, authority };
+        let (certificate, ca_certificate) = (vec![5; 40], vec![6; 50]);
+        let admitted = Admitted { cluster_name: "lyon".into(), node: 300, certificate, ca_certificate };
         let refused = Refused { kind: RefusalKind::TooOld as u32, why: "too old".into() };
         for (name, outcome) in
             [("admitted", Outcome::Admitted(admitted)), ("refused", Outcome::Refused(refused))]
         {
-            let answer = Answer { outcome: Some(outcome) };
-            let bytes = golden::same(&format!("join/{name}.v1.bin"), &answer.encode_to_vec());
-            assert_eq!(Answer::decode(bytes.as_slice()), Ok(answer), "{name}");
+            let response = Response { outcome: Some(outcome) };
+            let bytes = golden::same(&format!("join/{name}.v1.bin"), &response.encode_to_vec());
+            assert_eq!(Response::decode(bytes.as_slice()), Ok(response), "{name}");
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::message::{self, Admitted, Answer, Outcome, RefusalKind, Refused, Request, VERSION};
+use super::message::{self, Admitted, Outcome, RefusalKind, Refused, Request, Response, VERSION};
 use super::token;
 use crate::cluster::Cluster;
 use crate::pki;
@@ -91,13 +91,12 @@ impl JoinServer {
             }
         };
         // If the response is lost, the joining node retries.
-        let _ = message::send(&mut stream, &Answer { outcome: Some(outcome) }).await;
+        let _ = message::send(&mut stream, &Response { outcome: Some(outcome) }).await;
         let _ = stream.shutdown().await;
     }
 
     async fn admit(&self, request: Request) -> Result<Admitted, Rejection> {
-        let Request { version, token, secret, name, address, software, speaks: max_version, public_key } =
-            request;
+        let Request { version, token, secret, name, address, software, max_version, public_key } = request;
         let proof = token::proof(&Secret::from(secret));
         if version != VERSION {
             return Err(Rejection::permanent(format!(
@@ -127,7 +126,7 @@ impl JoinServer {
             cluster_name: info.name.clone(),
             node: node.0,
             certificate,
-            authority: info.ca.certificate.clone(),
+            ca_certificate: info.ca.certificate.clone(),
         })
     }
 

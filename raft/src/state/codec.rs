@@ -8,7 +8,7 @@
 //! format version therefore precedes the protobuf, and an unknown version, command or field is an error that stops the
 //! node. The encoding is canonical, so unknown fields are detected by re-encoding and comparing.
 //!
-//! Tags are never reused.
+//! `proto/command.proto` defines the messages.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +29,7 @@ use super::tokens::{CreateToken, TokenId, TokenProof, TokenUse};
 use super::version::ClusterId;
 #[cfg(feature = "next-version")]
 use super::version::supported_version;
+use crate::proto::command as pb;
 
 /// The format version that this binary writes; currently the only one.
 pub(super) const FORMAT: u8 = 1;
@@ -70,8 +71,6 @@ pub(super) fn strip_format(bytes: &[u8]) -> Result<&[u8]> {
     }
 }
 
-pub(super) mod pb;
-
 impl From<&Command> for pb::Kind {
     fn from(command: &Command) -> Self {
         match command {
@@ -79,10 +78,10 @@ impl From<&Command> for pb::Kind {
                 name: it.name.clone(),
                 id: it.id.0.to_vec(),
                 founder: it.founder.0,
-                founder_as: Some((&it.founder_member).into()),
+                founder_member: Some((&it.founder_member).into()),
                 at: it.at.0,
                 founder_key: it.founder_key.0.to_vec(),
-                authority: Some((&it.ca).into()),
+                ca: Some((&it.ca).into()),
             }),
             Command::AddMember(it) => pb::Kind::AddMember(pb::AddMember {
                 member: Some((&it.member).into()),
@@ -97,7 +96,7 @@ impl From<&Command> for pb::Kind {
                 incarnation: start.incarnation.0,
                 address: start.address.clone(),
                 software: start.software.clone(),
-                speaks: start.max_version,
+                max_version: start.max_version,
                 at: start.at.0,
                 expected: expected.0,
             }),
@@ -124,7 +123,7 @@ impl From<&Command> for pb::Kind {
                 pb::Kind::SetDraining(pb::SetDraining { node: node.0, draining: *draining as u32 })
             }
             Command::Unfence(it) => {
-                pb::Kind::Pardon(pb::Pardon { node: it.node.0, standing: it.fence_generation })
+                pb::Kind::Unfence(pb::Unfence { node: it.node.0, fence_generation: it.fence_generation })
             }
             Command::Sa(change) => pb::Kind::Sa(change.encode()),
             Command::Reserve(it) => pb::Kind::Reserve(pb::Reserve {
@@ -134,7 +133,7 @@ impl From<&Command> for pb::Kind {
                 children: it
                     .children
                     .iter()
-                    .map(|it| pb::Wanted {
+                    .map(|it| pb::BlockRequest {
                         ike: it.ike.0,
                         child: it.child.0,
                         count: it.count,
@@ -181,10 +180,10 @@ impl TryFrom<pb::Kind> for Command {
                 name: it.name,
                 id: cluster_id(&it.id)?,
                 founder: NodeId(it.founder),
-                founder_member: required(it.founder_as, "a founder")?.into(),
+                founder_member: required(it.founder_member, "a founder")?.into(),
                 at: Millis(it.at),
                 founder_key: key_hash(&it.founder_key)?,
-                ca: required(it.authority, "a CA")?.into(),
+                ca: required(it.ca, "a CA")?.into(),
             }),
             pb::Kind::AddMember(it) => Command::AddMember(AddMember {
                 member: required(it.member, "a member")?.into(),
@@ -200,7 +199,7 @@ impl TryFrom<pb::Kind> for Command {
                     incarnation: Incarnation(it.incarnation),
                     address: it.address,
                     software: it.software,
-                    max_version: it.speaks,
+                    max_version: it.max_version,
                     at: Millis(it.at),
                 },
             },
@@ -226,8 +225,8 @@ impl TryFrom<pb::Kind> for Command {
             pb::Kind::SetDraining(it) => {
                 Command::SetDraining { node: NodeId(it.node), draining: draining(it.draining)? }
             }
-            pb::Kind::Pardon(it) => {
-                Command::Unfence(Unfence { node: NodeId(it.node), fence_generation: it.standing })
+            pb::Kind::Unfence(it) => {
+                Command::Unfence(Unfence { node: NodeId(it.node), fence_generation: it.fence_generation })
             }
             pb::Kind::Sa(change) => Command::Sa(Change::decode(&change)?),
             pb::Kind::Reserve(it) => Command::Reserve(Reserve {
@@ -274,7 +273,6 @@ impl TryFrom<pb::Kind> for Command {
             }
             #[cfg(feature = "next-version")]
             pb::Kind::SweepTokens(at) if supported_version() > 1 => Command::SweepTokens(Millis(at)),
-            #[cfg(feature = "next-version")]
             pb::Kind::SweepTokens(_) => return Err(DecodeError::Unknown),
         })
     }
@@ -282,15 +280,15 @@ impl TryFrom<pb::Kind> for Command {
 
 impl From<&Takeover> for pb::Takeover {
     fn from(it: &Takeover) -> Self {
-        let granter = |&(node, incarnation): &(NodeId, Incarnation)| pb::Promiser {
+        let granter = |&(node, incarnation): &(NodeId, Incarnation)| pb::Granter {
             node: node.0,
             incarnation: incarnation.0,
         };
         pb::Takeover {
             node: it.from.node.0,
             incarnation: it.from.incarnation.0,
-            standing: it.fence_generation,
-            promisers: it.granters.iter().map(granter).collect(),
+            fence_generation: it.fence_generation,
+            granters: it.granters.iter().map(granter).collect(),
             silent_ms: it.silent_ms,
             voters: it.voters.map(|VotersAt { term, node, index }| pb::VotersAt { term, node, index }),
         }
@@ -299,11 +297,11 @@ impl From<&Takeover> for pb::Takeover {
 
 impl From<pb::Takeover> for Takeover {
     fn from(it: pb::Takeover) -> Self {
-        let granter = |it: pb::Promiser| (NodeId(it.node), Incarnation(it.incarnation));
+        let granter = |it: pb::Granter| (NodeId(it.node), Incarnation(it.incarnation));
         Takeover {
             from: Owner { node: NodeId(it.node), incarnation: Incarnation(it.incarnation) },
-            fence_generation: it.standing,
-            granters: it.promisers.into_iter().map(granter).collect(),
+            fence_generation: it.fence_generation,
+            granters: it.granters.into_iter().map(granter).collect(),
             silent_ms: it.silent_ms,
             voters: it.voters.map(|pb::VotersAt { term, node, index }| VotersAt { term, node, index }),
         }
@@ -316,25 +314,25 @@ impl From<&NewMember> for pb::NewMember {
             name: it.name.clone(),
             address: it.address.clone(),
             software: it.software.clone(),
-            speaks: it.max_version,
+            max_version: it.max_version,
         }
     }
 }
 
 impl From<pb::NewMember> for NewMember {
     fn from(it: pb::NewMember) -> Self {
-        NewMember { name: it.name, address: it.address, software: it.software, max_version: it.speaks }
+        NewMember { name: it.name, address: it.address, software: it.software, max_version: it.max_version }
     }
 }
 
-impl From<&Ca> for pb::Authority {
+impl From<&Ca> for pb::Ca {
     fn from(it: &Ca) -> Self {
-        pb::Authority { certificate: it.certificate.clone(), key: it.key.as_bytes().to_vec() }
+        pb::Ca { certificate: it.certificate.clone(), key: it.key.as_bytes().to_vec() }
     }
 }
 
-impl From<pb::Authority> for Ca {
-    fn from(it: pb::Authority) -> Self {
+impl From<pb::Ca> for Ca {
+    fn from(it: pb::Ca) -> Self {
         Ca { certificate: it.certificate, key: Secret::from(it.key) }
     }
 }

@@ -30,6 +30,7 @@ use super::pools::{Lease, LeaseStatus};
 use super::segments::{Grant, Owner};
 use super::tokens::{Token, TokenId};
 use super::version::{Cluster, supported_version, unsupported_version_message};
+pub(super) use crate::proto::snapshot as pb;
 
 /// The reason why a snapshot cannot be decoded.
 #[derive(Debug)]
@@ -122,7 +123,7 @@ impl State {
         let history = self.configurations.history().map(|it| pb::Kind::Configuration((&**it).into()));
         let cookies = std::iter::once_with(|| pb::Kind::Cookies((&self.cookies).into()));
         let tombstones = self.tombstones.iter().filter(|_| !Mutant::LostDelete.is_injected());
-        let tombstones = tombstones.map(|it| pb::Kind::Farewell(it.into()));
+        let tombstones = tombstones.map(|it| pb::Kind::Tombstone(it.into()));
         let tokens = self.tokens.iter().map(|it| pb::Kind::Token(it.into()));
         let plain = |kind| (encode_record(kind), None);
         let rest = leases.chain(history).chain(cookies).chain(tombstones).chain(tokens);
@@ -221,7 +222,7 @@ impl SnapshotDecoder {
                 state.cookies = it.into();
                 Ok(())
             }
-            pb::Kind::Farewell(it) => state.tombstones.restore(it.index, it.into()),
+            pb::Kind::Tombstone(it) => state.tombstones.restore(it.index, it.into()),
         };
         restored.map_err(SnapshotError::Invalid)
     }
@@ -256,8 +257,6 @@ fn annotate(record: &mut Vec<u8>, stale: pb::Stale) {
     }
 }
 
-pub(super) mod pb;
-
 impl From<&Cluster> for pb::Cluster {
     fn from(it: &Cluster) -> Self {
         let created_at = it.created_at.0;
@@ -266,7 +265,7 @@ impl From<&Cluster> for pb::Cluster {
             id: it.id.0.to_vec(),
             created_at,
             version: it.version,
-            authority: Some((&it.ca).into()),
+            ca: Some((&it.ca).into()),
         }
     }
 }
@@ -275,7 +274,7 @@ impl TryFrom<pb::Cluster> for Cluster {
     type Error = DecodeError;
     fn try_from(it: pb::Cluster) -> Result<Self> {
         let id = codec::cluster_id(&it.id)?;
-        let ca = required(it.authority, "a CA")?.into();
+        let ca = required(it.ca, "a CA")?.into();
         Ok(Cluster { name: it.name, id, created_at: Millis(it.created_at), version: it.version, ca })
     }
 }
@@ -287,13 +286,13 @@ impl From<&Member> for pb::Member {
             name: it.name.clone(),
             address: it.address.clone(),
             software: it.software.clone(),
-            speaks: it.max_version,
+            max_version: it.max_version,
             incarnation: it.incarnation.0,
             joined_at: it.joined_at.0,
             started_at: it.started_at.0,
             draining: it.draining as u32,
-            standing: it.fence_generation,
-            taken_at: it.deposed_at,
+            fence_generation: it.fence_generation,
+            deposed_at: it.deposed_at,
             key: it.key.0.to_vec(),
             suffrage: it.suffrage as u32,
             replaces: it.replaces.map(|node| node.0),
@@ -310,13 +309,13 @@ impl TryFrom<pb::Member> for Member {
             name: it.name,
             address: it.address,
             software: it.software,
-            max_version: it.speaks,
+            max_version: it.max_version,
             incarnation: Incarnation(it.incarnation),
             joined_at: Millis(it.joined_at),
             started_at: Millis(it.started_at),
             draining: codec::draining(it.draining)?,
-            fence_generation: it.standing,
-            deposed_at: it.taken_at,
+            fence_generation: it.fence_generation,
+            deposed_at: it.deposed_at,
             key: codec::key_hash(&it.key)?,
             suffrage: codec::suffrage(it.suffrage)?,
             replaces: it.replaces.map(NodeId),

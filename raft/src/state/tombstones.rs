@@ -62,9 +62,9 @@ impl Tombstones {
     }
 }
 
-impl From<(u64, &Arc<Tombstone>)> for pb::Farewell {
+impl From<(u64, &Arc<Tombstone>)> for pb::Tombstone {
     fn from((index, it): (u64, &Arc<Tombstone>)) -> Self {
-        pb::Farewell {
+        pb::Tombstone {
             index,
             spi: it.spi.0,
             message_id: it.message_id.0,
@@ -74,8 +74,8 @@ impl From<(u64, &Arc<Tombstone>)> for pb::Farewell {
     }
 }
 
-impl From<pb::Farewell> for Tombstone {
-    fn from(it: pb::Farewell) -> Self {
+impl From<pb::Tombstone> for Tombstone {
+    fn from(it: pb::Tombstone) -> Self {
         Tombstone {
             spi: Spi(it.spi),
             message_id: MessageId(it.message_id),

@@ -18,6 +18,7 @@ use super::error::StoreError;
 use super::identity::{DataDir, write_atomically};
 use super::seal::{Keyring, encode_context};
 use crate::pki::{Credentials, NodeKey};
+use crate::proto::store as pb;
 
 const CREDENTIALS: &str = "credentials";
 const JOINING: &str = "joining";
@@ -30,24 +31,12 @@ pub struct StoredCredentials {
     pub ca_key: Option<Secret>,
 }
 
-#[derive(Clone, PartialEq, Message)]
-struct KeptMessage {
-    #[prost(bytes = "vec", tag = "1")]
-    authority: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    certificate: Vec<u8>,
-    #[prost(bytes = "vec", tag = "3")]
-    key: Vec<u8>,
-    #[prost(bytes = "vec", optional, tag = "4")]
-    authority_key: Option<Vec<u8>>,
-}
-
 pub fn save(dir: &DataDir, keyring: &Keyring, stored: &StoredCredentials) -> Result<(), StoreError> {
-    let message = KeptMessage {
-        authority: stored.credentials.ca_certificate.clone(),
+    let message = pb::Credentials {
+        ca_certificate: stored.credentials.ca_certificate.clone(),
         certificate: stored.credentials.certificate.clone(),
         key: stored.credentials.key.as_bytes().to_vec(),
-        authority_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
+        ca_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
     };
     let plain = Secret::from(message.encode_to_vec());
     write_atomically(&dir.file(CREDENTIALS), &keyring.seal(&context_for(CREDENTIALS, b""), plain.as_bytes()))
@@ -65,15 +54,15 @@ pub fn load(dir: &DataDir, keyring: &Keyring) -> Result<StoredCredentials, Store
     };
     let damaged = |_| StoreError::damaged(dir.path(), "the credentials cannot be decrypted");
     let plain = keyring.open_sealed(&context_for(CREDENTIALS, b""), &sealed).map_err(damaged)?;
-    let message = KeptMessage::decode(plain.as_bytes())
+    let message = pb::Credentials::decode(plain.as_bytes())
         .map_err(|_| StoreError::damaged(dir.path(), "the credentials are malformed"))?;
     Ok(StoredCredentials {
         credentials: Credentials {
-            ca_certificate: message.authority,
+            ca_certificate: message.ca_certificate,
             certificate: message.certificate,
             key: Secret::from(message.key),
         },
-        ca_key: message.authority_key.map(Secret::from),
+        ca_key: message.ca_key.map(Secret::from),
     })
 }
 

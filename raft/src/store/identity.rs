@@ -20,6 +20,7 @@ use prost::Message;
 use super::Peer;
 use super::error::StoreError;
 use super::seal::{KEY_FILE, Keyring, encode_context};
+use crate::proto::store as pb;
 use crate::state::{ClusterId, NodeId};
 
 const MAGIC: &[u8; 8] = b"pontoonI";
@@ -65,27 +66,6 @@ pub struct DataDir {
     key_file: PathBuf,
     /// The kernel releases the lock when the descriptor closes, however the process ends.
     _lock: File,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct IdentityMessage {
-    #[prost(bytes = "vec", tag = "1")]
-    cluster: Vec<u8>,
-    #[prost(string, tag = "2")]
-    cluster_name: String,
-    #[prost(uint64, tag = "3")]
-    node: u64,
-    #[prost(bool, tag = "4")]
-    member: bool,
-    /// `KEY_CHECK` sealed with the storage key, to distinguish a wrong key from damage.
-    #[prost(bytes = "vec", tag = "5")]
-    proof: Vec<u8>,
-    #[prost(string, tag = "6")]
-    name: String,
-    #[prost(string, tag = "7")]
-    address: String,
-    #[prost(bool, tag = "8")]
-    joining: bool,
 }
 
 impl DataDir {
@@ -157,7 +137,7 @@ impl DataDir {
     pub fn bind(&self, identity: &Identity) -> Result<Keyring, StoreError> {
         let keyring = Keyring::open(&self.key_file, identity.phase != Phase::Member, &self.path)?;
         let proof = keyring.seal(&key_check_context(&identity.cluster.0, identity.node.0), KEY_CHECK);
-        let message = IdentityMessage {
+        let message = pb::Identity {
             cluster: identity.cluster.0.to_vec(),
             cluster_name: identity.cluster_name.clone(),
             node: identity.node.0,
@@ -254,7 +234,7 @@ impl DataDir {
         Ok(())
     }
 
-    fn unframe(&self, file: &Path, bytes: &[u8]) -> Result<IdentityMessage, StoreError> {
+    fn unframe(&self, file: &Path, bytes: &[u8]) -> Result<pb::Identity, StoreError> {
         let damaged = |what: &str| StoreError::damaged(&self.path, format!("the identity {what}"));
         let (magic, rest) = bytes.split_first_chunk::<8>().ok_or_else(|| damaged("is too short"))?;
         let (version, rest) = rest.split_first_chunk::<4>().ok_or_else(|| damaged("is too short"))?;
@@ -269,7 +249,7 @@ impl DataDir {
         if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
             return Err(damaged("has a wrong checksum"));
         }
-        IdentityMessage::decode(body).map_err(|_| damaged("is malformed"))
+        pb::Identity::decode(body).map_err(|_| damaged("is malformed"))
     }
 }
 

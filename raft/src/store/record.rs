@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::codec::LogIdMessage;
 use super::seal::{Keyring, encode_context};
 use super::{Entry, LogId, Payload};
+use crate::proto::store as pb;
 use crate::state::{ClusterId, NodeId};
 
 /// The maximum size of a record, and thus of an entry, in bytes.
@@ -27,18 +27,10 @@ pub struct Sealer {
     pub node: NodeId,
 }
 
-#[derive(Clone, PartialEq, Message)]
-struct RecordMessage {
-    #[prost(message, optional, tag = "1")]
-    id: Option<LogIdMessage>,
-    #[prost(bytes = "vec", tag = "2")]
-    sealed: Vec<u8>,
-}
-
 impl Record {
     /// Decodes a record. The error describes the defect.
     pub fn decode(bytes: &[u8]) -> Result<Record, &'static str> {
-        let message = RecordMessage::decode(bytes).map_err(|_| "is malformed")?;
+        let message = pb::Record::decode(bytes).map_err(|_| "is malformed")?;
         Ok(Record { id: message.id.ok_or("has no log id")?.into(), sealed: message.sealed })
     }
 }
@@ -47,7 +39,7 @@ impl Sealer {
     /// Returns the encoded record, or its length as the error if it is too long.
     pub fn seal(&self, entry: &Entry) -> Result<Vec<u8>, usize> {
         let sealed = self.keyring.seal(&self.context(entry.id), entry.payload.encode().as_bytes());
-        let record = RecordMessage { id: Some(entry.id.into()), sealed }.encode_to_vec();
+        let record = pb::Record { id: Some(entry.id.into()), sealed }.encode_to_vec();
         if record.len() > RECORD_LEN_MAX { Err(record.len()) } else { Ok(record) }
     }
 

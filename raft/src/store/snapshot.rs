@@ -23,11 +23,11 @@ use crypto::rng::{OsRng, Rng};
 use ipsec::mutants::Mutant;
 use prost::Message;
 
-use super::codec::{LogIdMessage, MembersMessage};
 use super::error::StoreError;
 use super::identity::{Identity, sync_dir};
 use super::seal::{Keyring, Keys, OVERHEAD, encode_context};
 use super::{LogId, Members};
+use crate::proto::store as pb;
 use crate::state::{SnapshotError, State};
 
 const MAGIC: &[u8; 8] = b"pontoonS";
@@ -82,19 +82,6 @@ pub struct Snapshots {
     dir: PathBuf,
     keyring: Arc<Keyring>,
     owner: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct HeaderMessage {
-    #[prost(message, optional, tag = "1")]
-    last: Option<LogIdMessage>,
-    #[prost(message, optional, tag = "2")]
-    members: Option<MembersMessage>,
-    #[prost(message, optional, tag = "3")]
-    members_at: Option<LogIdMessage>,
-    /// Random, so that pieces cannot be exchanged between files.
-    #[prost(bytes = "vec", tag = "4")]
-    file_id: Vec<u8>,
 }
 
 impl Snapshots {
@@ -198,8 +185,8 @@ impl Snapshots {
     fn open_file(&self, path: PathBuf) -> Result<SnapshotFile, StoreError> {
         let mut file = File::open(&path).map_err(StoreError::io("open", &path))?;
         let header = read_header(&mut file, &path)?;
-        let message =
-            HeaderMessage::decode(header.as_slice()).map_err(|_| damaged(&path, "has a malformed header"))?;
+        let message = pb::SnapshotHeader::decode(header.as_slice())
+            .map_err(|_| damaged(&path, "has a malformed header"))?;
         let meta = Meta {
             last: message.last.map(LogId::from),
             members: message.members.clone().map(Members::from).unwrap_or_default(),
@@ -215,7 +202,7 @@ impl Snapshots {
     fn header(&self, meta: &Meta) -> (Vec<u8>, Seal) {
         let mut file_id = vec![0; 16];
         OsRng.fill(&mut file_id);
-        let message = HeaderMessage {
+        let message = pb::SnapshotHeader {
             last: meta.last.map(Into::into),
             members: Some((&meta.members).into()),
             members_at: meta.members_at.map(Into::into),

@@ -226,9 +226,9 @@ impl Inbound {
     }
 
     fn check_hello(&self, me: &Subject, peer: &Subject, hello: &Hello) -> Result<Lane, Refusal> {
-        if !(hello.speaks_min..=hello.speaks_max).contains(&VERSION) {
+        if !(hello.version_min..=hello.version_max).contains(&VERSION) {
             let supported =
-                format!("the peer supports protocol versions {} to {}", hello.speaks_min, hello.speaks_max);
+                format!("the peer supports protocol versions {} to {}", hello.version_min, hello.version_max);
             return Err(Refusal::new(
                 LinkRefusal::Greeting,
                 format!("{supported}, this node only {VERSION}"),
@@ -253,8 +253,9 @@ impl Inbound {
         // A peer that is too old would compute a different state, and is about to stop for that reason.
         let current_version =
             self.shared.cluster().and_then(|cluster| Some(cluster.state().cluster()?.version));
-        if let Some(needs) = current_version.filter(|needs| hello.speaks < *needs) {
-            let supported = format!("node {} supports cluster version {}", peer.node, hello.speaks);
+        if let Some(needs) = current_version.filter(|needs| hello.max_cluster_version < *needs) {
+            let supported =
+                format!("node {} supports cluster version {}", peer.node, hello.max_cluster_version);
             return Err(Refusal::new(
                 LinkRefusal::TooOld,
                 format!("{supported}, but the cluster is at version {needs}"),

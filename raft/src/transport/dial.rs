@@ -164,13 +164,13 @@ async fn handshake(
     let connector = TlsConnector::from(configs.client.clone());
     let mut stream = connector.connect(name, tcp).await.map_err(tls_error)?;
     let hello = Hello {
-        speaks_min: VERSION,
-        speaks_max: VERSION,
+        version_min: VERSION,
+        version_max: VERSION,
         cluster: me.cluster.0.to_vec(),
         from: me.node.0,
         to: node.0,
         lane: lane.number(),
-        speaks: supported_version(),
+        max_cluster_version: supported_version(),
     };
     let hello = frame::encode(Frame::new(NO_REQUEST, Body::Hello(hello)), GREETING_LEN_MAX)
         .ok_or_else(|| DialError::Network("the Hello message is too long".into()))?;

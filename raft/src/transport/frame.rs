@@ -95,7 +95,7 @@ fn read_error(error: io::Error) -> FrameError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::Nothing;
+    use super::super::message::Empty;
     use super::*;
 
     fn read_all(mut bytes: &[u8], max: usize) -> Result<(u64, Body), FrameError> {
@@ -105,9 +105,9 @@ mod tests {
 
     #[test]
     fn frame_round_trips() {
-        let bytes = encode(Frame::new(7, Body::Ping(Nothing {})), 100).unwrap();
-        assert_eq!(read_all(bytes.as_bytes(), 100).unwrap(), (7, Body::Ping(Nothing {})));
-        assert!(encode(Frame::new(7, Body::Ask(vec![0; 100])), 100).is_none());
+        let bytes = encode(Frame::new(7, Body::Ping(Empty {})), 100).unwrap();
+        assert_eq!(read_all(bytes.as_bytes(), 100).unwrap(), (7, Body::Ping(Empty {})));
+        assert!(encode(Frame::new(7, Body::RpcRequest(vec![0; 100])), 100).is_none());
     }
 
     #[test]

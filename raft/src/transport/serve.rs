@@ -15,7 +15,7 @@ use tokio_rustls::server::TlsStream;
 use super::activity::Activity;
 use super::counters::LinkRefusal;
 use super::frame::{self, FrameError, len_max};
-use super::message::{Body, Frame, Nothing, ProtocolError};
+use super::message::{Body, Empty, Frame, ProtocolError};
 use super::snapshot::Incoming;
 use super::tls::LinksContext;
 use super::wire::{self, NO_REQUEST};
@@ -59,7 +59,7 @@ pub async fn serve(shared: &Arc<LinksContext>, stream: TlsStream<TcpStream>, nod
 async fn keep_alive(responses: mpsc::Sender<Secret>, lane: Lane, every: Duration) -> CloseReason {
     loop {
         tokio::time::sleep(every).await;
-        send(&responses, lane, NO_REQUEST, Body::Pong(Nothing {})).await;
+        send(&responses, lane, NO_REQUEST, Body::Pong(Empty {})).await;
     }
 }
 
@@ -118,8 +118,8 @@ impl ConnectionServer {
 
     async fn handle_frame(&mut self, id: u64, body: Body) -> Result<(), CloseReason> {
         match body {
-            Body::Ping(Nothing {}) => {
-                self.respond(id, Body::Pong(Nothing {})).await;
+            Body::Ping(Empty {}) => {
+                self.respond(id, Body::Pong(Empty {})).await;
                 self.discard_abandoned_snapshot().await;
                 Ok(())
             }
@@ -127,7 +127,7 @@ impl ConnectionServer {
                 Err(ProtocolError("a snapshot on the wrong lane").into())
             }
             Body::SnapshotPiece(_) | Body::SnapshotEnd(_) => self.handle_snapshot(id, body).await,
-            Body::Ask(bytes) => {
+            Body::RpcRequest(bytes) => {
                 self.in_background(id, self.shared.handle_rpc(self.node, bytes)).await;
                 Ok(())
             }

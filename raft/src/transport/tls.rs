@@ -177,8 +177,8 @@ impl TlsLinks {
     pub async fn rpc(&self, node: NodeId, payload: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, LinkError> {
         let wire = self.shared.wire(node, Lane::Rpc);
         let wire = wire.ok_or_else(|| LinkError::Unreachable(format!("no link to node {node}")))?;
-        match wire.request(Body::Ask(payload), timeout).await? {
-            Body::Answer(payload) => Ok(payload),
+        match wire.request(Body::RpcRequest(payload), timeout).await? {
+            Body::RpcResponse(payload) => Ok(payload),
             _ => Err(LinkError::Failed("the response does not match the request".into())),
         }
     }
@@ -321,7 +321,7 @@ impl LinksContext {
             match answer {
                 None => Body::Failed("no RPC handler is set yet".into()),
                 Some(answer) => match answer.await {
-                    Ok(payload) => Body::Answer(payload),
+                    Ok(payload) => Body::RpcResponse(payload),
                     Err(_) => Body::Failed("the RPC handler failed".into()),
                 },
             }

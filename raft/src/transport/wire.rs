@@ -21,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::activity::Activity;
 use super::frame::{self, FrameError};
-use super::message::{Body, Frame, Nothing};
+use super::message::{Body, Empty, Frame};
 use super::{BoxFuture, Lane, Link, LinkError, Reply, Request};
 use crate::store::Vote;
 use crate::store::snapshot::SnapshotFile;
@@ -149,7 +149,7 @@ impl Wire {
                 self.end(&format!("silent for {} ms", silence.as_millis()));
                 return;
             }
-            if let Some(ping) = frame::encode(Frame::new(NO_REQUEST, Body::Ping(Nothing {})), WRITE_LEN) {
+            if let Some(ping) = frame::encode(Frame::new(NO_REQUEST, Body::Ping(Empty {})), WRITE_LEN) {
                 // A ping can be dropped or delayed behind long frames; `serve` sends keepalives for that case.
                 let _ = self.outgoing.try_send(ping);
             }
@@ -175,7 +175,7 @@ impl Wire {
     /// Waits until the peer has read everything queued so far, or the connection ends.
     pub async fn round_trip(&self) -> Result<(), LinkError> {
         let (id, pong) = self.register_request()?;
-        self.send(id, Body::Ping(Nothing {})).await?;
+        self.send(id, Body::Ping(Empty {})).await?;
         pong.await.map(drop).map_err(|_| LinkError::Failed(self.close_reason()))
     }
 

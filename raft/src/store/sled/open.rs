@@ -17,7 +17,7 @@ use super::pieces::{
 };
 use super::writer::{SledLog, SledReader, SledWriter};
 use crate::metrics::Timings;
-use crate::store::codec::{LogIdMessage, VoteMessage};
+use crate::proto::store as pb;
 use crate::store::engine::Opened;
 use crate::store::error::StoreError;
 use crate::store::identity::sync_dir;
@@ -176,14 +176,14 @@ fn verify(dir: &Path, db: &sled::Db, sealer: &Sealer, may_create: bool) -> Resul
     let vote = get(VOTE)?
         .map(|value| {
             let body = unframe(b'V', &value).map_err(|why| damaged(format!("the vote {why}")))?;
-            VoteMessage::decode(body).map_err(|_| damaged("the vote is malformed".into()))
+            pb::Vote::decode(body).map_err(|_| damaged("the vote is malformed".into()))
         })
         .transpose()?
         .map(Vote::from);
     let committed = get(COMMITTED)?
         .map(|value| {
             let body = unframe(b'C', &value).map_err(|why| damaged(format!("the committed id {why}")))?;
-            LogIdMessage::decode(body).map_err(|_| damaged("the committed id is malformed".into()))
+            pb::LogId::decode(body).map_err(|_| damaged("the committed id is malformed".into()))
         })
         .transpose()?
         .map(LogId::from);

@@ -18,7 +18,7 @@
 use crypto::hash::sha256;
 use prost::Message;
 
-use crate::store::codec::LogIdMessage;
+use crate::proto::store as pb;
 use crate::store::record::{RECORD_LEN_MAX, Record, Sealer};
 use crate::store::{Entry, LogId};
 
@@ -57,14 +57,6 @@ pub struct Linked {
     pub record: Record,
     pub before: Digest,
     pub digest: Digest,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct EndMessage {
-    #[prost(message, optional, tag = "1")]
-    id: Option<LogIdMessage>,
-    #[prost(bytes = "vec", tag = "2")]
-    digest: Vec<u8>,
 }
 
 /// An upper bound for all entry keys.
@@ -129,12 +121,12 @@ pub fn unframe(kind: u8, value: &[u8]) -> Result<&[u8], String> {
 
 impl End {
     pub fn encode(&self) -> Vec<u8> {
-        let message = EndMessage { id: Some(self.id.into()), digest: self.digest.to_vec() };
+        let message = pb::ChainEnd { id: Some(self.id.into()), digest: self.digest.to_vec() };
         frame(b'T', &[&message.encode_to_vec()])
     }
 
     pub fn decode(value: &[u8]) -> Result<End, String> {
-        let message = EndMessage::decode(unframe(b'T', value)?).map_err(|error| error.to_string())?;
+        let message = pb::ChainEnd::decode(unframe(b'T', value)?).map_err(|error| error.to_string())?;
         let digest = message.digest.try_into().map_err(|_| "has a digest of the wrong length")?;
         Ok(End { id: message.id.ok_or("has no log id")?.into(), digest })
     }

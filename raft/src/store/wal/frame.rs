@@ -18,8 +18,8 @@ use std::ops::Range;
 use crypto::hash::sha256;
 use prost::Message;
 
+use crate::proto::store as pb;
 use crate::state::{ClusterId, NodeId};
-use crate::store::codec::{LogIdMessage, VoteMessage};
 use crate::store::record::{RECORD_LEN_MAX, Record};
 use crate::store::{Bounds, LogId, Vote};
 
@@ -70,33 +70,6 @@ pub struct SegmentHeader {
     pub first: u64,
 }
 
-#[derive(Clone, PartialEq, Message)]
-struct BeginMessage {
-    #[prost(bytes = "vec", tag = "1")]
-    cluster: Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    node: u64,
-    #[prost(uint64, tag = "3")]
-    segment: u64,
-    #[prost(uint64, tag = "4")]
-    first: u64,
-    #[prost(message, optional, tag = "5")]
-    purged: Option<LogIdMessage>,
-    #[prost(message, optional, tag = "6")]
-    last: Option<LogIdMessage>,
-    #[prost(message, optional, tag = "7")]
-    vote: Option<VoteMessage>,
-    #[prost(message, optional, tag = "8")]
-    committed: Option<LogIdMessage>,
-}
-
-/// An optional log id.
-#[derive(Clone, PartialEq, Message)]
-struct MarkMessage {
-    #[prost(message, optional, tag = "1")]
-    id: Option<LogIdMessage>,
-}
-
 /// A frame under construction.
 #[derive(Debug)]
 pub struct Builder {
@@ -120,10 +93,10 @@ impl Builder {
 
     /// Adds a record other than an entry.
     pub fn change(&mut self, change: &Change) {
-        let mark = |id: Option<LogId>| MarkMessage { id: id.map(Into::into) }.encode_to_vec();
+        let mark = |id: Option<LogId>| pb::WalMark { id: id.map(Into::into) }.encode_to_vec();
         match change {
             Change::Begin(begin) => self.put(b'B', &begin.message().encode_to_vec()),
-            Change::Vote(vote) => self.put(b'V', &VoteMessage::from(*vote).encode_to_vec()),
+            Change::Vote(vote) => self.put(b'V', &pb::Vote::from(*vote).encode_to_vec()),
             Change::Committed(id) => self.put(b'C', &mark(*id)),
             Change::Truncate(after) => self.put(b'T', &mark(*after)),
             Change::Purge(upto) => self.put(b'P', &mark(Some(*upto))),
@@ -218,13 +191,13 @@ fn split(rest: &[u8]) -> Result<(u8, &[u8], &[u8]), &'static str> {
 }
 
 fn change(kind: u8, bytes: &[u8]) -> Result<Change, &'static str> {
-    let mark = || match MarkMessage::decode(bytes) {
+    let mark = || match pb::WalMark::decode(bytes) {
         Ok(message) => Ok(message.id.map(LogId::from)),
         Err(_) => Err("has a malformed log id"),
     };
     match kind {
         b'E' => Ok(Change::Entry(Record::decode(bytes)?.id)),
-        b'V' => match VoteMessage::decode(bytes) {
+        b'V' => match pb::Vote::decode(bytes) {
             Ok(vote) => Ok(Change::Vote(vote.into())),
             Err(_) => Err("has a malformed vote"),
         },
@@ -237,8 +210,8 @@ fn change(kind: u8, bytes: &[u8]) -> Result<Change, &'static str> {
 }
 
 impl SegmentHeader {
-    fn message(&self) -> BeginMessage {
-        BeginMessage {
+    fn message(&self) -> pb::WalHeader {
+        pb::WalHeader {
             cluster: self.cluster.0.to_vec(),
             node: self.node.0,
             segment: self.segment,
@@ -251,7 +224,7 @@ impl SegmentHeader {
     }
 
     fn decode(bytes: &[u8]) -> Result<SegmentHeader, &'static str> {
-        let message = BeginMessage::decode(bytes).map_err(|_| "has a malformed segment header")?;
+        let message = pb::WalHeader::decode(bytes).map_err(|_| "has a malformed segment header")?;
         Ok(SegmentHeader {
             cluster: ClusterId(message.cluster.try_into().map_err(|_| "has an invalid cluster id")?),
             node: NodeId(message.node),

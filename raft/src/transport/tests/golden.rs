@@ -1,9 +1,7 @@
 //! Golden files for the wire format: one for each message and each kind of response.
 
 use super::super::frame::{self, GREETING_LEN_MAX};
-use super::super::message::{
-    Body, Frame, Hello, Nothing, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome,
-};
+use super::super::message::{Body, Empty, Frame, Hello, SnapshotBegin, SnapshotEnd, SnapshotPiece, Welcome};
 use super::super::{
     Append, Appended, ProposalFailure, Reply, Request, RequestVote, RequestVoteReply, TransferLeader,
     Transferred,
@@ -102,18 +100,19 @@ fn replies() -> Vec<(&'static str, Reply)> {
 /// Returns the messages that are neither a `Request` nor a `Reply`.
 fn others() -> Vec<(&'static str, Body)> {
     let cluster = CLUSTER.0.to_vec();
-    let hello = Hello { speaks_min: 1, speaks_max: 2, cluster, from: 1, to: 2, lane: 3, speaks: 1 };
+    let hello =
+        Hello { version_min: 1, version_max: 2, cluster, from: 1, to: 2, lane: 3, max_cluster_version: 1 };
     let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LAST) };
     let piece = SnapshotPiece { begin: Some(SnapshotBegin::new(VOTE, &meta)), octets: vec![3; 20] };
     vec![
         ("hello", Body::Hello(hello)),
         ("welcome", Body::Welcome(Welcome { version: 1 })),
         ("refused", Body::Refused("why".into())),
-        ("ping", Body::Ping(Nothing {})),
-        ("pong", Body::Pong(Nothing {})),
+        ("ping", Body::Ping(Empty {})),
+        ("pong", Body::Pong(Empty {})),
         ("failed", Body::Failed("why".into())),
-        ("ask", Body::Ask(vec![1, 2, 3])),
-        ("answer", Body::Answer(vec![3, 2, 1])),
+        ("ask", Body::RpcRequest(vec![1, 2, 3])),
+        ("answer", Body::RpcResponse(vec![3, 2, 1])),
         ("snapshot-piece", Body::SnapshotPiece(piece)),
         ("snapshot-end", Body::SnapshotEnd(SnapshotEnd { length: 20, digest: vec![9; 32] })),
         ("snapshot-taken", Body::SnapshotTaken(VOTE.into())),

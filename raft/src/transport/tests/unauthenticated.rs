@@ -6,7 +6,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::super::frame::{self, GREETING_LEN_MAX};
-use super::super::message::{Body, Frame, Hello, Nothing, Welcome};
+use super::super::message::{Body, Empty, Frame, Hello, Welcome};
 use super::super::tls::{ALPN_MEMBER, VERSION};
 use super::*;
 
@@ -30,19 +30,19 @@ async fn connect_as(
 fn hello(from: u64, to: u64) -> Hello {
     let cluster = CLUSTER.0.to_vec();
     Hello {
-        speaks_min: VERSION,
-        speaks_max: VERSION,
+        version_min: VERSION,
+        version_max: VERSION,
         cluster,
         from,
         to,
         lane: 1,
-        speaks: supported_version(),
+        max_cluster_version: supported_version(),
     }
 }
 
 /// Returns whether an admitted connection still responds to pings.
 async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
-    let ping = frame::encode(Frame::new(1, Body::Ping(Nothing {})), GREETING_LEN_MAX).unwrap();
+    let ping = frame::encode(Frame::new(1, Body::Ping(Empty {})), GREETING_LEN_MAX).unwrap();
     stream.write_all(ping.as_bytes()).await.is_ok()
         && matches!(frame::read(stream, GREETING_LEN_MAX).await, Ok((_, Body::Pong(_))))
 }
@@ -89,14 +89,14 @@ fn refused_peer_receives_reason() {
             (of(1), hello(1, 1), LinkRefusal::OtherNode, "this is node 1"),
             (
                 of(2),
-                Hello { speaks_min: 2, speaks_max: 9, ..hello(2, 1) },
+                Hello { version_min: 2, version_max: 9, ..hello(2, 1) },
                 LinkRefusal::Greeting,
                 "versions 2 to 9",
             ),
             (of(2), Hello { lane: 9, ..hello(2, 1) }, LinkRefusal::Greeting, "unknown lane 9"),
             (
                 of(2),
-                Hello { speaks: 0, ..hello(2, 1) },
+                Hello { max_cluster_version: 0, ..hello(2, 1) },
                 LinkRefusal::TooOld,
                 "supports cluster version 0, but the cluster is at version 1",
             ),

@@ -1,0 +1,20 @@
+//! Generates the types of `src/proto.rs` from the files in `proto/`. `protox` parses them, so `protoc` is not needed.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=proto");
+    let files = [
+        "command.proto",
+        "credentials.proto",
+        "identity.proto",
+        "join.proto",
+        "log.proto",
+        "sled.proto",
+        "snapshot.proto",
+        "snapshot_file.proto",
+        "transport.proto",
+        "wal.proto",
+    ];
+    let descriptors = protox::compile(files, ["proto"])?;
+    prost_build::compile_fds(descriptors)?;
+    Ok(())
+}
