@@ -18,11 +18,12 @@ use crate::config::{Diagnostic, GatewaySource, NodeConfig, Report, examine, swan
 use crate::control::Call;
 use crate::datapath::relay::frame::{self, Header};
 use crate::failover::heartbeat::Probe;
+use crate::failover::replay_checkpoint;
 use crate::failover::replay_checkpoint::mirrored;
-use crate::failover::{replay_checkpoint, takeover};
-use crate::segment::accounting::Book;
+use crate::proto::FenceRequest;
+use crate::segment::accounting::AccountingUpdate;
 use crate::segment::half_open_sync;
-use crate::segment::migration::wire::{Kind, Part, Question, Segments};
+use crate::segment::migration::wire::{Kind, MigrateRequest, Part, Segments};
 
 /// A target's name and its function.
 pub type EntryPoint = (&'static str, fn(&[u8]));
@@ -120,11 +121,11 @@ pub fn mesh(data: &[u8]) {
 pub fn asks(data: &[u8]) {
     let Some((&method, request)) = data.split_first() else { return };
     match method % 5 {
-        0 => drop(takeover::Question::decode(request)),
+        0 => drop(FenceRequest::decode(request)),
         1 => drop(half_open_sync::HalfOpen::decode(request)),
-        2 => drop(stats::Wanted::decode(request)),
+        2 => drop(stats::StatsRequest::decode(request)),
         4 => accounts(request),
-        _ => match Question::decode(request).ok().and_then(|request| request.kind) {
+        _ => match MigrateRequest::decode(request).ok().and_then(|request| request.kind) {
             Some(Kind::Give(give)) => drop(give.segments.as_ref().and_then(Segments::read)),
             Some(Kind::Open(segments) | Kind::Abandon(segments)) => drop(segments.read()),
             Some(Kind::Take(take)) => take.parts.into_iter().for_each(migrated_part),
@@ -135,7 +136,7 @@ pub fn asks(data: &[u8]) {
 
 /// Decodes a session's accounting state and, if it is valid, builds its Stop request.
 fn accounts(encoded: &[u8]) {
-    for account in Book::decode(encoded).unwrap_or_default().accounts {
+    for account in AccountingUpdate::decode(encoded).unwrap_or_default().accounts {
         let record = account.to_accounting(StatusType::Stop(None), None, Millis(u64::MAX));
         drop(record.map(|record| record.request(1, 0, &Secret::from([7; 8]))));
     }

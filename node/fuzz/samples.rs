@@ -18,9 +18,9 @@ use crate::datapath::{ClosedSegment, PortKind};
 use crate::failover::fencing::{FenceTarget, ProbeClaim};
 use crate::failover::heartbeat::Probe;
 use crate::failover::replay_checkpoint::mirrored;
-use crate::failover::takeover;
+use crate::proto::FenceRequest;
 use crate::segment::half_open_sync;
-use crate::segment::migration::wire::{Part, Question};
+use crate::segment::migration::wire::{MigrateRequest, Part};
 
 pub fn write(fuzz: &Path) {
     let calls = [Call::Status, Call::Members, Call::Sas { peer: Some("alice".into()) }];
@@ -84,13 +84,13 @@ fn asks() -> Vec<Vec<u8>> {
     let part = Part::new(Segment(7), Epoch(3), closed, &Secret::from([9; 8]));
     let grant = FenceTarget { node: NodeId(2), incarnation: Incarnation(7), generation: 1 };
     let moves = [
-        Question::give(&segments, NodeId(2), Cause::Drained),
-        Question::open(&segments),
-        Question::abandon(&segments),
-        Question::split_takes(vec![part]).remove(0),
+        MigrateRequest::give(&segments, NodeId(2), Cause::Drained),
+        MigrateRequest::open(&segments),
+        MigrateRequest::abandon(&segments),
+        MigrateRequest::split_takes(vec![part]).remove(0),
     ];
     let half_open = half_open_sync::HalfOpen::new(Segment(7), &Secret::from([9; 8]));
-    [(0, takeover::Question::from(grant).encode_to_vec()), (1, half_open.encode_to_vec())]
+    [(0, FenceRequest::from(grant).encode_to_vec()), (1, half_open.encode_to_vec())]
         .into_iter()
         .chain(moves.iter().map(|request| (3, request.encode_to_vec())))
         .map(|(method, request)| [&[method], &request[..]].concat())

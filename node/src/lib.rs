@@ -65,6 +65,7 @@ mod golden;
 pub mod io;
 pub mod observe;
 pub mod output;
+pub mod proto;
 pub mod radius;
 pub mod runtime;
 pub mod segment;

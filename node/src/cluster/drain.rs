@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster::propose::propose;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
-use crate::cluster::stats::{Figures, Wanted};
+use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::datapath::DatapathHandle;
 use crate::error::UserError;
 
@@ -81,10 +81,10 @@ pub async fn until_drained(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
     while owned(cluster, node) > 0 {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let wanted = Wanted { applied: cluster.state().applied(), ..Wanted::default() };
+    let wanted = StatsRequest { applied: cluster.state().applied(), ..StatsRequest::default() };
     let deadline = Instant::now() + APPLY_TIMEOUT;
     // Query only the nodes that respond, because a hung one would use up the whole timeout.
-    let up = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
+    let up = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let responses = stats::gather_from(up.keys().copied(), rpc, &wanted, left).await;
@@ -125,7 +125,7 @@ async fn until_no_target(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> UserErro
 }
 
 async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> Result<(), UserError> {
-    let up = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
+    let up = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
     let (state, voters) = (cluster.state(), cluster.status().voters);
     let is_eligible = |member: &raft::state::Member| {
         member.id != node
@@ -149,10 +149,11 @@ pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId>
     if cluster.status().role != Role::Leader {
         return None;
     }
-    let responses = stats::gather(cluster, rpc, &Wanted::default(), stats::RPC_TIMEOUT).await;
+    let responses = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
     let voters = cluster.status().voters;
-    let is_eligible =
-        |other: &NodeId, node_stats: &Figures| *other != node && voters.contains(other) && !node_stats.deaf;
+    let is_eligible = |other: &NodeId, node_stats: &NodeStats| {
+        *other != node && voters.contains(other) && !node_stats.isolated
+    };
     let others = responses.iter().filter(|(other, node_stats)| is_eligible(other, node_stats));
     let (&transfer_target, _) = others.max_by_key(|(_, node_stats)| node_stats.applied)?;
     let requested = cluster.transfer_leader(transfer_target).await;
@@ -209,7 +210,9 @@ mod tests {
         );
         routes.set_holds_addresses(true);
         let other = join(&ctx.cluster).await;
-        network.connect(other).register(Method::Stats, |_, _: Wanted| std::future::pending::<Figures>());
+        network
+            .connect(other)
+            .register(Method::Stats, |_, _: StatsRequest| std::future::pending::<NodeStats>());
         let started = Instant::now();
         until_drained(&ctx.cluster, &ctx.rpc, other).await;
         assert!(started.elapsed() < APPLY_TIMEOUT, "{:?}", started.elapsed());

@@ -1,4 +1,5 @@
-//! Node-to-node RPC outside Raft. A request is a method number followed by that method's message.
+//! Node-to-node RPC outside Raft. A request is a method number followed by that method's message, which
+//! a file in `proto/` defines.
 //!
 //! ```text
 //!   call(node, method, request) ── link ──> the method's handler ──> response
@@ -220,24 +221,16 @@ pub mod tests {
         }
     }
 
-    #[derive(Clone, PartialEq, prost::Message)]
-    struct Number {
-        #[prost(uint64, tag = "1")]
-        n: u64,
-    }
-
     #[tokio::test]
     async fn request_reaches_local_and_remote_handlers() {
         let network = TestNetwork::default();
         let (a, b) = (network.connect(NodeId(1)), network.connect(NodeId(2)));
         for rpc in [&a, &b] {
-            rpc.register(Method::Stats, |from: NodeId, request: Number| async move {
-                Number { n: 10 * request.n + from.0 }
-            });
+            rpc.register(Method::Stats, |from: NodeId, request: u64| async move { 10 * request + from.0 });
         }
         let ask = async |to: u64, method| {
             let timeout = Duration::from_secs(1);
-            a.call::<Number>(NodeId(to), method, &Number { n: 4 }, timeout).await.map(|answer| answer.n)
+            a.call::<u64>(NodeId(to), method, &4_u64, timeout).await
         };
         assert_eq!(ask(1, Method::Stats).await, Ok(41));
         assert_eq!(ask(2, Method::Stats).await, Ok(41), "the handler receives the caller's ID");
@@ -254,7 +247,7 @@ pub mod tests {
     async fn empty_response_is_valid_and_invalid_request_gets_none() {
         let network = TestNetwork::default();
         let a = network.connect(NodeId(1));
-        a.register(Method::HalfOpenSync, |_, _: Number| async { Number { n: 0 } });
+        a.register(Method::HalfOpenSync, |_, _: u64| async { 0_u64 });
         let handler = a.handler();
         assert_eq!(handler(NodeId(2), vec![Method::HalfOpenSync as u8]).await, [1]);
         for invalid in [vec![], vec![0], vec![99, 1], vec![Method::HalfOpenSync as u8, 0xff]] {

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::fetch::LIMITS;
 use crate::cluster::rpc::{Method, Rpc};
 use crate::config::crl_cache::{CachedCrl, CrlCache, StoreOutcome};
+use crate::proto::{CrlInfo, CrlRequest, CrlResponse};
 
 /// Bytes per response. Limited because urgent RPCs share the connection.
 const CHUNK_LEN: usize = 256 << 10;
@@ -25,53 +26,19 @@ const CHUNK_LEN: usize = 256 << 10;
 /// Timeout for one response from another node.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Question {
-    /// Requests the CRL with this hash, starting at `offset`. If empty, requests the list of CRLs.
-    #[prost(bytes = "vec", tag = "1")]
-    hash: Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    offset: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Answer {
-    #[prost(message, repeated, tag = "1")]
-    lists: Vec<About>,
-    #[prost(bytes = "vec", tag = "2")]
-    piece: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct About {
-    #[prost(string, tag = "1")]
-    url: String,
-    #[prost(bytes = "vec", tag = "2")]
-    hash: Vec<u8>,
-    #[prost(uint64, tag = "3")]
-    len: u64,
-    #[prost(int64, tag = "4")]
-    this_update: i64,
-    #[prost(bytes = "vec", tag = "5")]
-    number: Vec<u8>,
-    /// Milliseconds since any node last confirmed that no newer CRL exists.
-    #[prost(uint64, optional, tag = "6")]
-    seen_ms: Option<u64>,
-}
-
 /// Registers the handler that serves this node's CRLs.
 pub fn register_handler(rpc: &Rpc, cache: CrlCache) {
-    rpc.register(Method::Crl, move |_, request: Question| {
+    rpc.register(Method::Crl, move |_, request: CrlRequest| {
         let response = respond(&cache, &request);
         async move { response }
     });
 }
 
-fn respond(cache: &CrlCache, request: &Question) -> Answer {
+fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
     let all = cache.all();
     if request.hash.is_empty() {
-        return Answer {
-            lists: all.iter().map(|(url, cached)| describe(url, cached)).collect(),
+        return CrlResponse {
+            crls: all.iter().map(|(url, cached)| describe(url, cached)).collect(),
             piece: Vec::new(),
         };
     }
@@ -81,12 +48,12 @@ fn respond(cache: &CrlCache, request: &Question) -> Answer {
         .map(|(_, cached)| cached.list.as_der());
     let rest = usize::try_from(request.offset).ok().and_then(|offset| wanted?.get(offset..));
     let piece = rest.map(|rest| rest[..rest.len().min(CHUNK_LEN)].to_vec()).unwrap_or_default();
-    Answer { lists: Vec::new(), piece }
+    CrlResponse { crls: Vec::new(), piece }
 }
 
-fn describe(url: &str, cached: &CachedCrl) -> About {
+fn describe(url: &str, cached: &CachedCrl) -> CrlInfo {
     let (this_update, _, number) = cached.list.order();
-    About {
+    CrlInfo {
         url: url.to_owned(),
         hash: cached.hash.to_vec(),
         len: cached.list.as_der().len() as u64,
@@ -98,7 +65,7 @@ fn describe(url: &str, cached: &CachedCrl) -> About {
     }
 }
 
-impl About {
+impl CrlInfo {
     fn is_newer_than(&self, cached: Option<&CachedCrl>) -> bool {
         let order = (self.this_update, self.number.len(), &self.number[..]);
         cached.is_none_or(|cached| order > cached.list.order())
@@ -113,9 +80,9 @@ pub async fn sync_from(
     sources: &[Arc<CrlSource>],
 ) -> Result<Vec<String>, LinkError> {
     let requested_at = Instant::now();
-    let response: Answer = rpc.call(node, Method::Crl, &Question::default(), RPC_TIMEOUT).await?;
+    let response: CrlResponse = rpc.call(node, Method::Crl, &CrlRequest::default(), RPC_TIMEOUT).await?;
     let mut changed = Vec::new();
-    for info in response.lists {
+    for info in response.crls {
         let Some(source) = sources.iter().find(|source| source.urls.contains(&info.url)) else { continue };
         if info.is_newer_than(cache.get(&info.url).as_ref()) {
             let octets = match pull(rpc, node, &info).await {
@@ -147,15 +114,15 @@ pub async fn sync_from(
     Ok(changed)
 }
 
-async fn pull(rpc: &Rpc, node: NodeId, info: &About) -> Result<Vec<u8>, LinkError> {
+async fn pull(rpc: &Rpc, node: NodeId, info: &CrlInfo) -> Result<Vec<u8>, LinkError> {
     let failed = |why: &str| Err(LinkError::Failed(format!("the CRL from {} {why}", info.url)));
     let Some(len) = usize::try_from(info.len).ok().filter(|len| *len <= LIMITS.octets) else {
         return failed("is too large");
     };
     let mut octets = Vec::new();
     while octets.len() < len {
-        let request = Question { hash: info.hash.clone(), offset: octets.len() as u64 };
-        let response: Answer = rpc.call(node, Method::Crl, &request, RPC_TIMEOUT).await?;
+        let request = CrlRequest { hash: info.hash.clone(), offset: octets.len() as u64 };
+        let response: CrlResponse = rpc.call(node, Method::Crl, &request, RPC_TIMEOUT).await?;
         if response.piece.is_empty() {
             return failed("was replaced during the transfer");
         }
@@ -219,16 +186,16 @@ mod tests {
         cache.store(URL, &root.revoke(&[], VALID_PERIOD), &certificates(&root)).unwrap();
         let hash = cache.get(URL).unwrap().hash.to_vec();
         for (hash, offset) in [(vec![1], 0), (hash.clone(), u64::MAX), (hash, 1 << 20)] {
-            assert_eq!(respond(&cache, &Question { hash, offset }), Answer::default());
+            assert_eq!(respond(&cache, &CrlRequest { hash, offset }), CrlResponse::default());
         }
     }
 
     #[test]
     fn golden_lists() {
-        let request = Question { hash: vec![7; 32], offset: 262_144 };
+        let request = CrlRequest { hash: vec![7; 32], offset: 262_144 };
         let old = golden::same("asks/revocations-question.v1.bin", &request.encode_to_vec());
-        assert_eq!(Question::decode(&old[..]), Ok(request));
-        let info = About {
+        assert_eq!(CrlRequest::decode(&old[..]), Ok(request));
+        let info = CrlInfo {
             url: URL.into(),
             hash: vec![7; 32],
             len: 300_000,
@@ -236,8 +203,8 @@ mod tests {
             number: vec![1, 2],
             seen_ms: Some(3),
         };
-        let response = Answer { lists: vec![info], piece: vec![5; 9] };
+        let response = CrlResponse { crls: vec![info], piece: vec![5; 9] };
         let old = golden::same("asks/revocations.v1.bin", &response.encode_to_vec());
-        assert_eq!(Answer::decode(&old[..]), Ok(response));
+        assert_eq!(CrlResponse::decode(&old[..]), Ok(response));
     }
 }

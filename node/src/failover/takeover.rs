@@ -35,6 +35,7 @@ use crate::failover::monitor::PeerMonitor;
 use crate::failover::placement;
 use crate::failover::placement::{LeaderView, SegmentMove};
 use crate::io::clock::{Clock, SystemClock};
+use crate::proto::{FenceGrant, FenceRequest, FenceResponse};
 
 /// Timeout and retry delay for fence requests.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -61,40 +62,14 @@ pub struct Takeovers {
     pub lease_ms: u64,
 }
 
-/// A fence request to a voter.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Question {
-    #[prost(uint64, tag = "1")]
-    node: u64,
-    #[prost(fixed64, tag = "2")]
-    incarnation: u64,
-    #[prost(uint64, tag = "3")]
-    standing: u64,
-}
-
-/// A voter's response. It has no grant if the voter's state is ahead of or behind the leader's.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Answer {
-    #[prost(message, optional, tag = "1")]
-    promise: Option<Given>,
-}
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Given {
-    #[prost(fixed64, tag = "1")]
-    by: u64,
-    #[prost(uint64, tag = "2")]
-    ago_ms: u64,
-}
-
 /// Registers the handler that grants fence requests from this voter's table.
 pub fn register_handler(rpc: &Rpc, cluster: Cluster, fences: Arc<FenceTable>) {
-    rpc.register(Method::Fence, move |_, request: Question| {
+    rpc.register(Method::Fence, move |_, request: FenceRequest| {
         let (state, voters) = (cluster.state(), voters(&cluster));
         let view = VoterView { members: state.members(), voters_at: voters.at };
         let granted = fences.fence(request.into(), view, SystemClock.now());
-        let grant = granted.map(|granted| Given { by: granted.by.0, ago_ms: granted.ago_ms });
-        std::future::ready(Answer { promise: grant })
+        let grant = granted.map(|granted| FenceGrant { by: granted.by.0, ago_ms: granted.ago_ms });
+        std::future::ready(FenceResponse { grant })
     });
 }
 
@@ -252,16 +227,17 @@ impl Takeovers {
     ) {
         let all = voters.sets.iter().flatten().copied().collect::<BTreeSet<_>>();
         let pending = all.into_iter().filter(|voter| *voter != target.node && !grants.contains_key(voter));
-        let request = Question::from(target);
+        let request = FenceRequest::from(target);
         let mut responses: FuturesUnordered<_> = pending
             .map(|voter| async move {
-                let response = self.rpc.call::<Answer>(voter, Method::Fence, &request, FENCE_TIMEOUT).await;
-                (voter, response.ok().and_then(|response| response.promise))
+                let response =
+                    self.rpc.call::<FenceResponse>(voter, Method::Fence, &request, FENCE_TIMEOUT).await;
+                (voter, response.ok().and_then(|response| response.grant))
             })
             .collect();
         let mut any = false;
         while let Some((voter, given)) = responses.next().await {
-            if let Some(Given { by, ago_ms }) = given {
+            if let Some(FenceGrant { by, ago_ms }) = given {
                 let last = SystemClock.now().0.saturating_sub(ago_ms);
                 let free_at = Millis(last).after(self.max_lease_ms());
                 grants.insert(voter, ReceivedGrant { by: Incarnation(by), free_at });
@@ -365,18 +341,18 @@ fn free_at(voters: &Voters, grants: &BTreeMap<NodeId, ReceivedGrant>) -> Option<
     each?.into_iter().max()
 }
 
-impl From<FenceTarget> for Question {
-    fn from(it: FenceTarget) -> Question {
-        Question { node: it.node.0, incarnation: it.incarnation.0, standing: it.generation }
+impl From<FenceTarget> for FenceRequest {
+    fn from(it: FenceTarget) -> FenceRequest {
+        FenceRequest { node: it.node.0, incarnation: it.incarnation.0, generation: it.generation }
     }
 }
 
-impl From<Question> for FenceTarget {
-    fn from(it: Question) -> FenceTarget {
+impl From<FenceRequest> for FenceTarget {
+    fn from(it: FenceRequest) -> FenceTarget {
         FenceTarget {
             node: NodeId(it.node),
             incarnation: Incarnation(it.incarnation),
-            generation: it.standing,
+            generation: it.generation,
         }
     }
 }
@@ -410,11 +386,11 @@ mod tests {
 
     #[test]
     fn golden_fence_messages() {
-        let request = Question { node: 5, incarnation: 0xb1, standing: 3 };
+        let request = FenceRequest { node: 5, incarnation: 0xb1, generation: 3 };
         let old = golden::same("asks/promise.v1.bin", &request.encode_to_vec());
-        assert_eq!(Question::decode(&old[..]), Ok(request));
-        let response = Answer { promise: Some(Given { by: 0xa1, ago_ms: 57 }) };
+        assert_eq!(FenceRequest::decode(&old[..]), Ok(request));
+        let response = FenceResponse { grant: Some(FenceGrant { by: 0xa1, ago_ms: 57 }) };
         let old = golden::same("asks/promised.v1.bin", &response.encode_to_vec());
-        assert_eq!(Answer::decode(&old[..]), Ok(response));
+        assert_eq!(FenceResponse::decode(&old[..]), Ok(response));
     }
 }

@@ -6,37 +6,7 @@ use ipsec::radius::{Accounting, SessionInfo, StatusType, Usage};
 use ipsec::record::{IkeRecord, Session};
 use ipsec::types::{Millis, Spi};
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Account {
-    /// The SPI of the session's first IKE SA.
-    #[prost(fixed64, tag = "1")]
-    pub id: u64,
-    #[prost(string, tag = "2")]
-    pub radius: String,
-    #[prost(bytes = "vec", tag = "3")]
-    pub user: Vec<u8>,
-    #[prost(bytes = "vec", repeated, tag = "4")]
-    pub class: Vec<Vec<u8>>,
-    #[prost(string, tag = "5")]
-    pub gateway: String,
-    #[prost(string, tag = "6")]
-    pub called: String,
-    #[prost(string, tag = "7")]
-    pub calling: String,
-    #[prost(string, repeated, tag = "8")]
-    pub addresses: Vec<String>,
-    /// The start of the session, in UTC.
-    #[prost(uint64, tag = "9")]
-    pub since: u64,
-    #[prost(uint64, tag = "10")]
-    pub packets_in: u64,
-    #[prost(uint64, tag = "11")]
-    pub octets_in: u64,
-    #[prost(uint64, tag = "12")]
-    pub packets_out: u64,
-    #[prost(uint64, tag = "13")]
-    pub octets_out: u64,
-}
+pub use crate::proto::Account;
 
 impl Account {
     /// Builds the account from the current state of the session's IKE SA.

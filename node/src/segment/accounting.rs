@@ -27,6 +27,8 @@ use tokio::task::JoinHandle;
 use crate::cluster::rpc::{Method, Rpc};
 use crate::datapath::DatapathHandle;
 use crate::io::clock::{Clock, SystemClock};
+use crate::proto::AccountingAck;
+pub use crate::proto::AccountingUpdate;
 use crate::radius::account::Account;
 use crate::segment::NodeContext;
 use crate::segment::migration::MigrationStore;
@@ -51,32 +53,13 @@ const STOP_RETRY_PERIOD: Duration = Duration::from_secs(3_600);
 /// Delay before reading the counters, to include packets still in a worker when a Child SA ends.
 const SETTLE_DELAY: Duration = Duration::from_millis(20);
 
-/// An accounting update from an owner to its standby.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Book {
-    #[prost(uint32, tag = "1")]
-    pub segment: u32,
-    /// Whether this update replaces all accounts of the segment.
-    #[prost(bool, tag = "2")]
-    pub whole: bool,
-    /// New and changed accounts.
-    #[prost(message, repeated, tag = "3")]
-    pub accounts: Vec<Account>,
-    /// Ids of sessions that have ended and whose Stop was confirmed.
-    #[prost(fixed64, repeated, tag = "4")]
-    pub over: Vec<u64>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Kept {}
-
 /// Registers the handler that stores the updates that this node receives as a standby.
 pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
-    rpc.register(Method::Accounting, move |_, update: Book| {
+    rpc.register(Method::Accounting, move |_, update: AccountingUpdate| {
         if let Ok(segment) = u8::try_from(update.segment) {
             migration_store.update_accounts(Segment(segment), update, SystemClock.now());
         }
-        async { Kept {} }
+        async { AccountingAck {} }
     });
 }
 
@@ -212,7 +195,7 @@ impl Accounts {
     /// Sends an update even if nothing has changed, so that the standby's copy does not expire.
     fn sync_standby(&mut self, context: &NodeContext) {
         let Some(standby) = context.cluster.state().segment(self.guard.segment).standby else { return };
-        let whole = match self.sync_task.take() {
+        let full = match self.sync_task.take() {
             Some((to, task)) if !task.is_finished() => {
                 self.sync_task = Some((to, task));
                 return;
@@ -220,22 +203,22 @@ impl Accounts {
             Some((to, task)) => to != standby || !matches!(task.now_or_never(), Some(Ok(true))),
             None => true,
         };
-        if whole {
+        if full {
             self.synced.clear();
         }
         let now: BTreeMap<u64, Account> =
             self.sessions.values().map(|tracked| (tracked.account.id, tracked.account.clone())).collect();
         let changed = now.values().filter(|account| self.synced.get(&account.id) != Some(*account));
-        let update = Book {
+        let update = AccountingUpdate {
             segment: self.guard.segment.0.into(),
-            whole,
+            full,
             accounts: changed.cloned().collect(),
-            over: self.synced.keys().filter(|id| !now.contains_key(*id)).copied().collect(),
+            ended: self.synced.keys().filter(|id| !now.contains_key(*id)).copied().collect(),
         };
         self.synced = now;
         let rpc = context.rpc.clone();
         let task = tokio::spawn(async move {
-            rpc.call::<Kept>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()
+            rpc.call::<AccountingAck>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()
         });
         self.sync_task = Some((standby, task));
     }

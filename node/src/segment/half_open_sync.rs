@@ -7,22 +7,11 @@ use ipsec::types::Segment;
 
 use crate::cluster::rpc::{Method, Rpc};
 use crate::io::clock::{Clock, SystemClock};
+pub use crate::proto::{HalfOpen, HalfOpenAck};
 use crate::segment::migration::MigrationStore;
 
 /// A client sends IKE_AUTH milliseconds after the IKE_SA_INIT response, so a later copy is useless.
 pub const MIRROR_TIMEOUT: Duration = Duration::from_millis(500);
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct HalfOpen {
-    #[prost(uint32, tag = "1")]
-    segment: u32,
-    /// Serialized by `ipsec::ike::Endpoint::export_changed`.
-    #[prost(bytes = "vec", tag = "2")]
-    octets: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Kept {}
 
 impl HalfOpen {
     pub fn new(segment: Segment, octets: &Secret) -> HalfOpen {
@@ -36,7 +25,7 @@ pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
         if let Ok(segment) = u8::try_from(it.segment) {
             migration_store.mirror(Segment(segment), Secret::from(it.octets), SystemClock.now());
         }
-        async { Kept {} }
+        async { HalfOpenAck {} }
     });
 }
 

@@ -261,7 +261,7 @@ impl SegmentActor {
         let rpc = self.context.rpc.clone();
         let half_open = half_open_sync::HalfOpen::new(self.guard.segment, &fresh);
         tokio::spawn(async move {
-            let result: Result<half_open_sync::Kept, _> =
+            let result: Result<half_open_sync::HalfOpenAck, _> =
                 rpc.call(standby, Method::HalfOpenSync, &half_open, half_open_sync::MIRROR_TIMEOUT).await;
             if let Err(error) = result {
                 tracing::debug!(%standby, %error, "cannot mirror half-open IKE SAs");

@@ -20,8 +20,9 @@ use raft::{Cluster, Role};
 use tokio::time::Instant;
 
 use crate::api::SnapshotProgress;
-use crate::cluster::stats::Figures;
+use crate::cluster::stats::NodeStats;
 use crate::config::units::grouped;
+pub use crate::proto::ReplicaStats;
 
 /// The reason why a responsive member does not count as a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,28 +34,6 @@ pub enum Lag {
     Unverified,
     /// Its actors are not running yet.
     Starting,
-}
-
-/// A node's report on its replica. Older nodes do not send it.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct ReplicaFigures {
-    #[prost(bool, tag = "1")]
-    starting: bool,
-    /// Unlike `Figures::applied`, this includes blank and membership entries.
-    #[prost(uint64, tag = "2")]
-    applied: u64,
-    #[prost(uint64, tag = "3")]
-    last_log: u64,
-    /// From the leader: the last index that each member has acknowledged as durable, by node id.
-    #[prost(btree_map = "uint64, uint64", tag = "4")]
-    matched: BTreeMap<u64, u64>,
-    /// Bytes of the incoming snapshot, if there is one.
-    #[prost(uint64, optional, tag = "5")]
-    snapshot_received: Option<u64>,
-    #[prost(uint64, optional, tag = "6")]
-    snapshot_total: Option<u64>,
-    #[prost(bool, tag = "7")]
-    unverified: bool,
 }
 
 /// Remembers each member's target between observations. Clones share their state.
@@ -83,11 +62,11 @@ struct Position {
     applied: u64,
 }
 
-impl ReplicaFigures {
-    pub fn of(cluster: &Cluster) -> ReplicaFigures {
+impl ReplicaStats {
+    pub fn of(cluster: &Cluster) -> ReplicaStats {
         let (raft, snapshot) = (cluster.status(), cluster.snapshot_progress());
         let matched = cluster.matched().into_iter().map(|(node, index)| (node.0, index.unwrap_or(0)));
-        ReplicaFigures {
+        ReplicaStats {
             starting: !cluster.is_started(),
             applied: raft.applied.unwrap_or(0),
             last_log: raft.last_log.unwrap_or(0),
@@ -108,7 +87,7 @@ impl ReplicationMonitor {
     pub fn observe(
         &self,
         members: &[NodeId],
-        stats: &BTreeMap<NodeId, Figures>,
+        stats: &BTreeMap<NodeId, NodeStats>,
         now: Instant,
         lag_max: Duration,
     ) -> BTreeMap<NodeId, Lag> {
@@ -136,7 +115,7 @@ impl ReplicationMonitor {
             let logged = leader.and_then(|it| it.matched.get(&node.0).copied()).unwrap_or(applied);
             let position = Position { logged, applied };
             target.update(position, head, now, lag_max);
-            let lag = match replica.and_then(ReplicaFigures::snapshot) {
+            let lag = match replica.and_then(ReplicaStats::snapshot) {
                 Some(snapshot) => Some(Lag::Snapshot(snapshot)),
                 None if target.lagging => Some(Lag::Behind(position.behind(head))),
                 None if replica.is_some_and(|it| it.unverified) => Some(Lag::Unverified),

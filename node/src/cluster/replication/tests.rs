@@ -20,14 +20,14 @@ impl Script {
         script
     }
 
-    fn observe(&mut self, stats: &BTreeMap<NodeId, Figures>) -> Vec<(u64, Lag)> {
+    fn observe(&mut self, stats: &BTreeMap<NodeId, NodeStats>) -> Vec<(u64, Lag)> {
         self.now += Duration::from_millis(500);
         let lagging = self.monitor.observe(&MEMBERS, stats, self.now, LAG_MAX);
         lagging.into_iter().map(|(node, lag)| (node.0, lag)).collect()
     }
 
     /// Repeats the same responses for longer than `LAG_MAX` and returns the last result.
-    fn hold(&mut self, stats: &BTreeMap<NodeId, Figures>) -> Vec<(u64, Lag)> {
+    fn hold(&mut self, stats: &BTreeMap<NodeId, NodeStats>) -> Vec<(u64, Lag)> {
         for _ in 1..HOLD_ROUNDS {
             self.observe(stats);
         }
@@ -35,23 +35,19 @@ impl Script {
     }
 }
 
-fn responses(logged: [u64; 3], applied: [u64; 3]) -> BTreeMap<NodeId, Figures> {
+fn responses(logged: [u64; 3], applied: [u64; 3]) -> BTreeMap<NodeId, NodeStats> {
     let response = |at: usize| {
-        let mut stats = Figures::with_role(if at == 0 { Role::Leader } else { Role::Follower });
+        let mut stats = NodeStats::with_role(if at == 0 { Role::Leader } else { Role::Follower });
         let matched = if at == 0 { (1..).zip(logged).collect() } else { BTreeMap::new() };
         stats.committed = Some(applied[at]);
-        stats.replica = Some(ReplicaFigures {
-            applied: applied[at],
-            last_log: logged[at],
-            matched,
-            ..Default::default()
-        });
+        stats.replica =
+            Some(ReplicaStats { applied: applied[at], last_log: logged[at], matched, ..Default::default() });
         (MEMBERS[at], stats)
     };
     (0..3).map(response).collect()
 }
 
-fn replica(stats: &mut BTreeMap<NodeId, Figures>, node: u64) -> &mut ReplicaFigures {
+fn replica(stats: &mut BTreeMap<NodeId, NodeStats>, node: u64) -> &mut ReplicaStats {
     stats.get_mut(&NodeId(node)).unwrap().replica.as_mut().unwrap()
 }
 

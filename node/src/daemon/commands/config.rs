@@ -19,7 +19,7 @@ use raft::state::{NodeId, State};
 
 use crate::api::{ConfigImpact, ConfigPreview, SaRef};
 use crate::cluster::stats;
-use crate::cluster::stats::{Figures, Wanted};
+use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::config::active::conflicts;
 use crate::config::active::conflicts::Conflict;
 use crate::config::{self, GatewaySource};
@@ -39,7 +39,7 @@ impl Daemon {
     /// Reports what applying `source` would do, without changing anything.
     pub(crate) async fn preview(&self, source: GatewaySource) -> ControlResult<ConfigPreview> {
         let cluster = self.member()?;
-        let wanted = Wanted { host: true, ..Wanted::default() };
+        let wanted = StatsRequest { host: true, ..StatsRequest::default() };
         let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
         let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
         let preview = tokio::task::spawn_blocking(move || {
@@ -57,9 +57,9 @@ impl Daemon {
     /// Waits until every live node enforces `revision`, which was committed at log index `index`.
     pub(crate) async fn confirm(&self, cluster: &Cluster, revision: u64, index: u64) -> ControlResult<()> {
         let state = cluster.state();
-        let probe = Wanted::default();
+        let probe = StatsRequest::default();
         let live = stats::gather(cluster, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
-        let wanted = Wanted { applied: index, ..Wanted::default() };
+        let wanted = StatsRequest { applied: index, ..StatsRequest::default() };
         let confirmed = stats::gather_from(live.into_keys(), &self.rpc, &wanted, ENFORCE_TIMEOUT).await;
         // A node that has failed in the meantime is not live; it decides at its next start.
         let silent = state.members().iter().map(|member| member.id).filter(|id| !confirmed.contains_key(id));
@@ -138,7 +138,7 @@ impl Daemon {
 /// also has are omitted: they must not block an unrelated change, such as a revocation.
 fn new_conflicts(
     state: &State,
-    nodes: &BTreeMap<NodeId, Figures>,
+    nodes: &BTreeMap<NodeId, NodeStats>,
     old: &Gateway,
     new: &Gateway,
 ) -> Vec<String> {

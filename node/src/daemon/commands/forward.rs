@@ -15,23 +15,10 @@ use crate::cluster::rpc::Method;
 use crate::control::{Call, ControlResult, execute_call};
 use crate::daemon::Daemon;
 use crate::error::UserError;
+use crate::proto::{ForwardRequest, ForwardResponse};
 
 /// The CLI times out earlier; the command keeps running.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Asked {
-    /// `control::Call` as JSON.
-    #[prost(bytes = "vec", tag = "1")]
-    call: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Answered {
-    /// JSON: `{"Ok": document}` or `{"Err": error}`.
-    #[prost(bytes = "vec", tag = "1")]
-    answer: Vec<u8>,
-}
 
 impl Daemon {
     /// Executes a command on `owner`.
@@ -40,9 +27,9 @@ impl Daemon {
             UserError::failed("the owning node did not execute the command").why(why).hint("pontoon sas")
         };
         let call = serde_json::to_vec(&call).map_err(|error| failed(error.to_string()))?;
-        let response: Result<Answered, _> =
-            self.rpc.call(owner, Method::Command, &Asked { call }, FORWARD_TIMEOUT).await;
-        let answer = response.map_err(|error| failed(error.to_string()))?.answer;
+        let response: Result<ForwardResponse, _> =
+            self.rpc.call(owner, Method::Command, &ForwardRequest { call }, FORWARD_TIMEOUT).await;
+        let answer = response.map_err(|error| failed(error.to_string()))?.result;
         let answer: ControlResult<T> =
             serde_json::from_slice(&answer).map_err(|error| failed(error.to_string()))?;
         answer
@@ -51,7 +38,7 @@ impl Daemon {
     /// Registers the handler for commands forwarded by other nodes.
     pub fn serve_forwarded(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.rpc.register(Method::Command, move |_, request: Asked| {
+        self.rpc.register(Method::Command, move |_, request: ForwardRequest| {
             let daemon = daemon.clone();
             async move {
                 let answer = match (serde_json::from_slice(&request.call), daemon.upgrade()) {
@@ -59,7 +46,7 @@ impl Daemon {
                     _ => Err(UserError::failed("this node does not understand the command")),
                 };
                 // Serialization cannot fail: the document has only string keys and plain values.
-                Answered { answer: serde_json::to_vec(&answer).unwrap_or_default() }
+                ForwardResponse { result: serde_json::to_vec(&answer).unwrap_or_default() }
             }
         });
     }
@@ -91,13 +78,14 @@ mod tests {
     #[test]
     fn golden_command() {
         let call = serde_json::to_vec(&Call::Rekey { sa: SaRef::Ike(Spi(0x0700_0000_0000_0001)) }).unwrap();
-        let old = golden::same("asks/command.v1.bin", &Asked { call }.encode_to_vec());
-        let call: Call = serde_json::from_slice(&Asked::decode(&old[..]).unwrap().call).unwrap();
+        let old = golden::same("asks/command.v1.bin", &ForwardRequest { call }.encode_to_vec());
+        let call: Call = serde_json::from_slice(&ForwardRequest::decode(&old[..]).unwrap().call).unwrap();
         assert!(matches!(call, Call::Rekey { sa: SaRef::Ike(Spi(0x0700_0000_0000_0001)) }));
         let answer: ControlResult<()> = Err(UserError::not_found("no SA").hint("pontoon sas"));
-        let response = Answered { answer: serde_json::to_vec(&answer).unwrap() };
+        let response = ForwardResponse { result: serde_json::to_vec(&answer).unwrap() };
         let old = golden::same("asks/command-answer.v1.bin", &response.encode_to_vec());
-        let read = serde_json::from_slice::<ControlResult<()>>(&Answered::decode(&old[..]).unwrap().answer);
+        let read =
+            serde_json::from_slice::<ControlResult<()>>(&ForwardResponse::decode(&old[..]).unwrap().result);
         assert_eq!(read.unwrap(), answer);
     }
 }

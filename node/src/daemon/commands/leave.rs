@@ -21,7 +21,7 @@ use crate::cluster::drain;
 use crate::cluster::propose::{proposal_error, propose};
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
-use crate::cluster::stats::Wanted;
+use crate::cluster::stats::StatsRequest;
 use crate::config::active::CurrentGateway;
 use crate::control::ControlResult;
 use crate::daemon::Daemon;
@@ -119,7 +119,7 @@ impl LeaveContext {
                 &self.rpc,
                 &self.gateway,
                 &self.replication,
-                &Wanted::default(),
+                &StatsRequest::default(),
             )
             .await;
             let quorum = remaining_quorum(&overview, node);

@@ -20,7 +20,7 @@ use crate::api;
 use crate::api::Vote;
 use crate::cluster::drain::owned;
 use crate::cluster::propose::propose;
-use crate::cluster::stats::Wanted;
+use crate::cluster::stats::StatsRequest;
 use crate::control::ControlResult;
 use crate::daemon::{Daemon, open_error};
 use crate::error::{Exit, UserError};
@@ -178,7 +178,7 @@ impl Daemon {
                 return wait_until_removed(&cluster, id, name).await;
             }
         };
-        let overview = self.overview(Wanted::default()).await?;
+        let overview = self.overview(StatsRequest::default()).await?;
         if overview.is_up(member.id) && !accepts(NODE_IS_UP) {
             return Err(UserError::new(Exit::Dangerous, format!("refused: {} is up", member.name))
                 .why("removing a running node disconnects it without a handover")

@@ -29,7 +29,7 @@ use crate::api;
 use crate::api::SaRef;
 use crate::cluster::drain;
 use crate::cluster::propose::{proposal_error, propose};
-use crate::cluster::stats::Wanted;
+use crate::cluster::stats::StatsRequest;
 use crate::config::GatewaySource;
 use crate::config::active::source_of;
 use crate::control::radius_restrictions::Support;
@@ -59,7 +59,7 @@ impl Backend for Daemon {
                 health: self.observe.health(),
             });
         }
-        let overview = self.overview(Wanted { digest: true, ..Wanted::default() }).await?;
+        let overview = self.overview(StatsRequest { digest: true, ..StatsRequest::default() }).await?;
         let state = &overview.state;
         Ok(api::Status {
             node,
@@ -75,17 +75,17 @@ impl Backend for Daemon {
     }
 
     async fn members(&self) -> ControlResult<api::Members> {
-        let overview = self.overview(Wanted { digest: true, ..Wanted::default() }).await?;
+        let overview = self.overview(StatsRequest { digest: true, ..StatsRequest::default() }).await?;
         let cluster_version = overview.state.cluster().map_or(0, |cluster| cluster.version);
         Ok(api::Members { members: overview.members(), cluster_version })
     }
 
     async fn segments(&self) -> ControlResult<api::Segments> {
-        Ok(api::Segments { segments: self.overview(Wanted::default()).await?.segments() })
+        Ok(api::Segments { segments: self.overview(StatsRequest::default()).await?.segments() })
     }
 
     async fn sas(&self, peer: Option<String>) -> ControlResult<api::Sas> {
-        let overview = self.overview(Wanted { children: true, ..Wanted::default() }).await?;
+        let overview = self.overview(StatsRequest { children: true, ..StatsRequest::default() }).await?;
         let wanted = |record: &IkeRecord| {
             peer.as_ref().is_none_or(|peer| record.peer_id.to_string().contains(peer.as_str()))
         };
@@ -255,7 +255,7 @@ impl Backend for Daemon {
         let node = self.find_node(&cluster, node.as_deref())?;
         let wanted = Draining::UntilUndrain;
         let done = drain::drain(&cluster, &self.rpc, node.id, wanted, timeout).await?;
-        let overview = self.overview(Wanted::default()).await?;
+        let overview = self.overview(StatsRequest::default()).await?;
         let share = |status: api::NodeStatus| api::Share { node: status.name, segments: status.segments };
         let quorum = overview.quorum();
         let votes = overview.raft.voters.contains(&node.id) && overview.replicates(node.id);
@@ -328,14 +328,14 @@ impl Backend for Daemon {
     }
 
     async fn restriction_support(&self) -> ControlResult<Support> {
-        Ok(self.overview(Wanted::default()).await?.restriction_support())
+        Ok(self.overview(StatsRequest::default()).await?.restriction_support())
     }
 
     async fn wait(&self, condition: api::Condition) -> ControlResult<()> {
         loop {
             let holds = match condition {
                 api::Condition::Ready => self.ready().await == Ready::Yes,
-                api::Condition::Quorum => match self.overview(Wanted::default()).await {
+                api::Condition::Quorum => match self.overview(StatsRequest::default()).await {
                     Ok(overview) => overview.leader().is_some(),
                     Err(_) => false,
                 },
@@ -384,7 +384,7 @@ impl Backend for Daemon {
             return Ready::No(reason);
         }
         // Checked last, because it queries the other nodes: an isolated leader still considers itself the leader.
-        match self.overview(Wanted::default()).await {
+        match self.overview(StatsRequest::default()).await {
             Ok(overview) if overview.leader().is_some() => Ready::Yes,
             _ => Ready::No("no response from a majority".into()),
         }
@@ -401,7 +401,7 @@ impl Daemon {
     }
 
     /// Gathers the replicated state and the statistics of all reachable nodes.
-    pub async fn overview(&self, wanted: Wanted) -> ControlResult<Overview> {
+    pub async fn overview(&self, wanted: StatsRequest) -> ControlResult<Overview> {
         Ok(Overview::gather(&self.member()?, &self.rpc, &self.gateway, &self.replication, &wanted).await)
     }
 

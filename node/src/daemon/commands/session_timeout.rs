@@ -16,26 +16,12 @@ use crate::control::{Backend as _, ControlResult};
 use crate::daemon::Daemon;
 use crate::daemon::commands::Dispatched;
 use crate::error::UserError;
+use crate::proto::{SessionTimeoutRequest, SessionTimeoutResponse};
 use crate::radius::dynamic::Sessions;
 
 /// Maximum time that a server waits for its response. An accepted disconnect still completes afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Limit {
-    #[prost(fixed64, tag = "1")]
-    ike: u64,
-    /// The new end of the session, in UTC.
-    #[prost(uint64, tag = "2")]
-    until: u64,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Limited {
-    #[prost(bool, tag = "1")]
-    done: bool,
-}
 
 impl Sessions for Daemon {
     fn find(&self, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
@@ -53,9 +39,10 @@ impl Sessions for Daemon {
 
     async fn set_session_end(&self, spi: Spi, until: Millis) -> ControlResult<()> {
         let Some(owner) = self.set_session_end_locally(spi, until).await? else { return Ok(()) };
-        let request = Limit { ike: spi.0, until: until.0 };
-        match self.rpc.call::<Limited>(owner, Method::SessionTimeout, &request, COMMIT_TIMEOUT).await {
-            Ok(Limited { done: true }) => Ok(()),
+        let request = SessionTimeoutRequest { ike: spi.0, until: until.0 };
+        let response = self.rpc.call(owner, Method::SessionTimeout, &request, COMMIT_TIMEOUT).await;
+        match response {
+            Ok(SessionTimeoutResponse { done: true }) => Ok(()),
             Ok(_) => Err(UserError::failed("the owning node did not set the session timeout")),
             Err(error) => Err(UserError::failed("the owning node is not responding").why(error)),
         }
@@ -66,12 +53,14 @@ impl Daemon {
     /// Registers the handler for session timeouts forwarded by other nodes.
     pub fn serve_session_timeouts(self: &Arc<Self>) {
         let daemon = Arc::downgrade(self);
-        self.rpc.register(Method::SessionTimeout, move |_, Limit { ike, until }| {
+        self.rpc.register(Method::SessionTimeout, move |_, SessionTimeoutRequest { ike, until }| {
             let daemon = daemon.clone();
             async move {
-                let Some(daemon) = daemon.upgrade() else { return Limited { done: false } };
+                let Some(daemon) = daemon.upgrade() else { return SessionTimeoutResponse { done: false } };
                 // Forwarded only once: if the owner has changed meanwhile, the server retries.
-                Limited { done: daemon.set_session_end_locally(Spi(ike), Millis(until)).await == Ok(None) }
+                SessionTimeoutResponse {
+                    done: daemon.set_session_end_locally(Spi(ike), Millis(until)).await == Ok(None),
+                }
             }
         });
     }

@@ -15,7 +15,7 @@ use crate::api;
 use crate::cluster::replication::{Lag, ReplicationMonitor};
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
-use crate::cluster::stats::{Figures, Wanted};
+use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::config::active::CurrentGateway;
 use crate::control::radius_restrictions::Support;
 use crate::observe::ike_events::words;
@@ -27,7 +27,7 @@ pub struct Overview {
     pub raft: RaftStatus,
     pub gateway: Arc<Gateway>,
     /// Statistics of the nodes that responded, including this one.
-    pub stats: BTreeMap<NodeId, Figures>,
+    pub stats: BTreeMap<NodeId, NodeStats>,
     /// The nodes that responded but do not count as replicas.
     pub lagging: BTreeMap<NodeId, Lag>,
     /// Whether this node's actors are running.
@@ -43,7 +43,7 @@ impl Overview {
         rpc: &Rpc,
         gateway: &CurrentGateway,
         replication: &ReplicationMonitor,
-        wanted: &Wanted,
+        wanted: &StatsRequest,
     ) -> Overview {
         let mut nodes: Vec<NodeId> = cluster.state().members().iter().map(|member| member.id).collect();
         if !nodes.contains(&cluster.node()) {
@@ -169,7 +169,7 @@ impl Overview {
     }
 
     fn role(&self, node: NodeId) -> api::Role {
-        match self.stats.get(&node).and_then(Figures::role) {
+        match self.stats.get(&node).and_then(NodeStats::role) {
             Some(raft::Role::Leader) => api::Role::Leader,
             Some(raft::Role::Follower) => api::Role::Follower,
             Some(raft::Role::Candidate) => api::Role::Candidate,
@@ -261,8 +261,8 @@ impl Overview {
 }
 
 /// `stats` are the owner's statistics, if it responded.
-fn child_sa(record: &IkeRecord, child: &ChildRecord, stale: bool, stats: Option<&Figures>) -> api::ChildSa {
-    let counted = stats.and_then(|stats| stats.child(child.spi_in)).cloned().unwrap_or_default();
+fn child_sa(record: &IkeRecord, child: &ChildRecord, stale: bool, stats: Option<&NodeStats>) -> api::ChildSa {
+    let counted = stats.and_then(|stats| stats.child(child.spi_in)).copied().unwrap_or_default();
     let to_strings =
         |selectors: &[ipsec::policy::Selector]| selectors.iter().map(ToString::to_string).collect();
     api::ChildSa {

@@ -7,9 +7,9 @@ use ipsec::types::ChildSpi;
 use raft::Cluster;
 use raft::state::State;
 
-use crate::cluster::replication::ReplicaFigures;
+use crate::cluster::replication::ReplicaStats;
 use crate::cluster::rpc::{Method, Rpc};
-use crate::cluster::stats::{ChildFigures, Figures, Wanted, bitmap, role_number};
+use crate::cluster::stats::{ChildCounters, NodeStats, StatsRequest, bitmap, role_number};
 use crate::config::active::CurrentGateway;
 use crate::datapath::DatapathHandle;
 use crate::failover::monitor::PeerMonitor;
@@ -27,7 +27,7 @@ pub fn register_handler(
     peer_monitor: PeerMonitor,
     mailboxes: Mailboxes,
 ) {
-    rpc.register(Method::Stats, move |_, wanted: Wanted| {
+    rpc.register(Method::Stats, move |_, wanted: StatsRequest| {
         let (cluster, worker, gateway) = (cluster.clone(), worker.clone(), gateway.clone());
         let (peer_monitor, mailboxes) = (peer_monitor.clone(), mailboxes.clone());
         async move {
@@ -52,13 +52,13 @@ fn local_stats(
     cluster: &Cluster,
     worker: &DatapathHandle,
     mailboxes: &Mailboxes,
-    deaf: bool,
-    wanted: &Wanted,
-) -> Figures {
+    isolated: bool,
+    wanted: &StatsRequest,
+) -> NodeStats {
     let (state, raft) = (cluster.state(), cluster.status());
     let of_child = |spi_in: ChildSpi| {
         let stats = worker.known_stats(spi_in)?;
-        Some(ChildFigures {
+        Some(ChildCounters {
             spi_in: spi_in.0,
             packets_in: stats.packets_in.load(Relaxed),
             octets_in: stats.octets_in.load(Relaxed),
@@ -69,7 +69,7 @@ fn local_stats(
     };
     let served = state.records().filter(|record| mailboxes.get(record.segment()).is_some());
     let children = served.flat_map(|record| &record.children).filter(|_| wanted.children);
-    Figures {
+    NodeStats {
         role: role_number(raft.role),
         term: raft.term,
         committed: raft.committed,
@@ -80,8 +80,8 @@ fn local_stats(
         children: children.filter_map(|child| of_child(child.spi_in)).collect(),
         checks_restrictions: true,
         holds_addresses: mailboxes.holds_addresses(),
-        deaf,
-        replica: Some(ReplicaFigures::of(cluster)),
-        ..Figures::default()
+        isolated,
+        replica: Some(ReplicaStats::of(cluster)),
+        ..NodeStats::default()
     }
 }

@@ -20,6 +20,7 @@ use crate::cluster::rpc::{Method, Rpc};
 use crate::cluster::time::{ClusterClock, Offset, local_offset, median, slew};
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{HealthCode, Observe};
+use crate::proto::{ClockRequest, ClockResponse};
 
 /// Interval between polls of the other members; the constant below is the timeout of each request.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,20 +32,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Difference from the cluster time at which a clock is reported as wrong.
 const SKEW_LIMIT_MS: u64 = 5_000;
-
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Question {}
-
-/// A node's time, in milliseconds since the Unix epoch.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Answer {
-    /// The machine's wall clock.
-    #[prost(uint64, tag = "1")]
-    clock: u64,
-    /// The cluster time, once the node knows it.
-    #[prost(uint64, optional, tag = "2")]
-    calendar: Option<u64>,
-}
 
 /// The last known clock offsets of all members, including this node.
 #[derive(Debug, Default)]
@@ -58,9 +45,9 @@ struct ClockSample {
 
 /// Registers the RPC handler that reports this node's time.
 pub fn register_handler(rpc: &Rpc, cluster_time: ClusterClock) {
-    rpc.register(Method::Clock, move |_, _: Question| {
+    rpc.register(Method::Clock, move |_, _: ClockRequest| {
         let known = cluster_time.offset().map(|_| cluster_time.utc().0);
-        std::future::ready(Answer { clock: SystemClock.utc().0, calendar: known })
+        std::future::ready(ClockResponse { clock: SystemClock.utc().0, cluster_time: known })
     });
 }
 
@@ -155,12 +142,12 @@ impl MemberClocks {
 /// Samples a node's clocks as offsets from the local monotonic clock, at the midpoint of the round trip.
 async fn sample_node(rpc: &Rpc, node: NodeId) -> (NodeId, Option<ClockSample>) {
     let sent_at = SystemClock.now().0;
-    let answer: Result<Answer, _> = rpc.call(node, Method::Clock, &Question {}, RPC_TIMEOUT).await;
+    let answer: Result<ClockResponse, _> = rpc.call(node, Method::Clock, &ClockRequest {}, RPC_TIMEOUT).await;
     let read = sent_at.midpoint(SystemClock.now().0) as Offset;
     // Ignore a time that is out of range.
     let offset = |utc: u64| Offset::try_from(utc).ok().map(|utc| utc - read);
     let sample = answer.ok().and_then(|answer| {
-        Some(ClockSample { clock: offset(answer.clock)?, cluster_time: answer.calendar.and_then(offset) })
+        Some(ClockSample { clock: offset(answer.clock)?, cluster_time: answer.cluster_time.and_then(offset) })
     });
     (node, sample)
 }
@@ -217,8 +204,8 @@ mod tests {
 
     #[test]
     fn golden_time() {
-        let answer = Answer { clock: 1_735_689_600_123, calendar: Some(1_735_689_600_456) };
+        let answer = ClockResponse { clock: 1_735_689_600_123, cluster_time: Some(1_735_689_600_456) };
         let old = golden::same("asks/clock.v1.bin", &answer.encode_to_vec());
-        assert_eq!(Answer::decode(&old[..]), Ok(answer));
+        assert_eq!(ClockResponse::decode(&old[..]), Ok(answer));
     }
 }

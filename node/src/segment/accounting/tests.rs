@@ -164,7 +164,7 @@ fn golden_accounts_update() {
             .to_accounting(StatusType::Start, None, Millis(0))
             .is_none()
     );
-    let book = Book { segment: 7, whole: true, accounts: vec![account], over: vec![9] };
+    let book = AccountingUpdate { segment: 7, full: true, accounts: vec![account], ended: vec![9] };
     let old = golden::same("asks/accounts.v1.bin", &prost::Message::encode_to_vec(&book));
-    assert_eq!(<Book as prost::Message>::decode(&old[..]), Ok(book));
+    assert_eq!(<AccountingUpdate as prost::Message>::decode(&old[..]), Ok(book));
 }

@@ -52,7 +52,7 @@ use crate::datapath::DatapathHandle;
 use crate::runtime::actor::Mailbox;
 use crate::segment::supervisor::SupervisorRequest;
 use crate::steering::filter_handle::FilterHandle;
-use wire::{Answer, Question};
+use wire::{MigrateRequest, MigrateResponse};
 
 /// Segments per non-urgent move: few enough to keep each segment's pause short, enough to share the cost of a commit.
 pub const MOVE_BATCH_MAX: usize = 16;
@@ -72,17 +72,17 @@ pub async fn request_move(
     segments: &[(Segment, Epoch)],
     cause: Cause,
 ) -> Result<(), String> {
-    call(rpc, from, &Question::give(segments, to, cause), TRANSFER_TIMEOUT).await.map(drop)
+    call(rpc, from, &MigrateRequest::give(segments, to, cause), TRANSFER_TIMEOUT).await.map(drop)
 }
 
 /// Sends a migration request. Returns the incarnation of the process that executed it.
 async fn call(
     rpc: &Rpc,
     node: NodeId,
-    request: &Question,
+    request: &MigrateRequest,
     timeout: Duration,
 ) -> Result<Option<Incarnation>, String> {
-    let answer: Result<Answer, _> = rpc.call(node, Method::Migrate, request, timeout).await;
+    let answer: Result<MigrateResponse, _> = rpc.call(node, Method::Migrate, request, timeout).await;
     answer.map_err(|error| error.to_string())?.result()
 }
 
@@ -123,9 +123,11 @@ impl Migrator {
             transfer_lock: Arc::default(),
         };
         let handler = migrator.clone();
-        migrator.rpc.register(Method::Migrate, move |from, request: Question| {
+        migrator.rpc.register(Method::Migrate, move |from, request: MigrateRequest| {
             let migrator = handler.clone();
-            async move { Answer { by, ..Answer::of(migrator.handle_request(from, request).await) } }
+            async move {
+                MigrateResponse { by, ..MigrateResponse::of(migrator.handle_request(from, request).await) }
+            }
         });
         migrator
     }
@@ -144,13 +146,13 @@ impl Migrator {
     async fn call(
         &self,
         node: NodeId,
-        request: &Question,
+        request: &MigrateRequest,
         timeout: Duration,
     ) -> Result<Option<Incarnation>, String> {
         call(&self.rpc, node, request, timeout).await
     }
 
-    async fn handle_request(&self, from: NodeId, request: Question) -> Result<(), String> {
+    async fn handle_request(&self, from: NodeId, request: MigrateRequest) -> Result<(), String> {
         let unreadable = || "malformed request".to_owned();
         match request.kind.ok_or_else(unreadable)? {
             wire::Kind::Give(give) => {

@@ -6,7 +6,7 @@ use raft::ProposeError;
 use raft::state::{Assign, Cause, Command, NodeId};
 use tokio::sync::{mpsc, oneshot};
 
-use super::wire::{Part, Question};
+use super::wire::{MigrateRequest, Part};
 use super::{Migrator, STEP_TIMEOUT};
 use crate::datapath::WorkerCommand;
 use crate::datapath::held::DigestKey;
@@ -40,7 +40,7 @@ impl Migrator {
             self.pause_recovery(&segments).await;
         }
         self.record_forwarded(&segments).await?;
-        let incarnation = match self.call(to, &Question::open(&segments), STEP_TIMEOUT).await {
+        let incarnation = match self.call(to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
             // Use the incarnation that now holds the packets; its start may not be applied locally yet.
             Ok(opened_by) => opened_by.unwrap_or(member.incarnation),
             Err(why) => {
@@ -53,7 +53,7 @@ impl Migrator {
             Ok(parts) => parts,
             Err(why) => return Err(self.abort_transfer(to, &segments, why).await),
         };
-        for take in Question::split_takes(parts) {
+        for take in MigrateRequest::split_takes(parts) {
             if let Err(why) = self.call(to, &take, STEP_TIMEOUT).await {
                 return Err(self.abort_transfer(to, &segments, why).await);
             }
@@ -116,7 +116,7 @@ impl Migrator {
             let _ = reclaimed.await;
         }
         // If this request is lost, the target times out.
-        let _ = self.call(to, &Question::abandon(segments), STEP_TIMEOUT).await;
+        let _ = self.call(to, &MigrateRequest::abandon(segments), STEP_TIMEOUT).await;
         tracing::warn!(%to, segments = segments.len(), why, "planned move aborted");
         why
     }

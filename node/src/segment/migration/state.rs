@@ -14,7 +14,7 @@ use ipsec::types::{ChildSpi, Epoch, Millis, Segment};
 
 use crate::datapath::held::Forwarded;
 use crate::radius::account::Account;
-use crate::segment::accounting::{Book, MIRRORED_ACCOUNTS_TTL_MS};
+use crate::segment::accounting::{AccountingUpdate, MIRRORED_ACCOUNTS_TTL_MS};
 
 /// Mirrored batches of half-open IKE SAs kept per segment; the oldest is evicted. Nothing is mirrored under load.
 const MIRRORED_MAX: usize = 4 * HALF_OPEN_BEFORE_COOKIE;
@@ -62,16 +62,16 @@ impl MigrationStore {
         queue.push((now, half_open));
     }
 
-    pub fn update_accounts(&self, segment: Segment, update: Book, now: Millis) {
+    pub fn update_accounts(&self, segment: Segment, update: AccountingUpdate, now: Millis) {
         let mut inner = self.lock();
         inner.accounts.retain(|_, (updated_at, _)| now.since(*updated_at) < MIRRORED_ACCOUNTS_TTL_MS);
         let (updated_at, accounts) = inner.accounts.entry(segment).or_default();
         *updated_at = now;
-        if update.whole {
+        if update.full {
             accounts.clear();
         }
         accounts.extend(update.accounts.into_iter().map(|account| (account.id, account)));
-        for id in update.over {
+        for id in update.ended {
             accounts.remove(&id);
         }
     }
@@ -129,11 +129,11 @@ mod tests {
     fn accounts_follow_updates_and_expire() {
         let store = MigrationStore::default();
         let account = |id| Account { id, ..Account::default() };
-        let update = |whole, accounts: &[u64], over: &[u64]| Book {
-            whole,
+        let update = |full, accounts: &[u64], ended: &[u64]| AccountingUpdate {
+            full,
             accounts: accounts.iter().map(|&id| account(id)).collect(),
-            over: over.to_vec(),
-            ..Book::default()
+            ended: ended.to_vec(),
+            ..AccountingUpdate::default()
         };
         let taken = |now| {
             let accounts = store.take(SEGMENT, Epoch(2), now).0.accounts;

@@ -51,7 +51,7 @@ impl Fixture {
     async fn move_segment(&self, responder: Responder) -> Result<(), String> {
         let rpc = self.wire.connect(self.next);
         let (requests, by) = (self.requests.clone(), self.reported_incarnation.map(|it| it.0));
-        rpc.register(Method::Migrate, move |from, request: Question| {
+        rpc.register(Method::Migrate, move |from, request: MigrateRequest| {
             assert_eq!(from, OWNER);
             let kind = match request.kind {
                 Some(wire::Kind::Open(_)) => "open",
@@ -63,7 +63,7 @@ impl Fixture {
             };
             requests.lock().unwrap().push(kind);
             let answer = responder(kind);
-            Either::Right(async move { Answer { by, ..Answer::of(answer.await) } })
+            Either::Right(async move { MigrateResponse { by, ..MigrateResponse::of(answer.await) } })
         });
         let segments = [(SEGMENT, self.grant().0)];
         request_move(&self.shared.rpc, OWNER, self.next, &segments, Cause::Moved).await

@@ -1,4 +1,4 @@
-//! RPC messages for planned moves.
+//! Builds and validates the RPC messages for planned moves, which `proto/migration.proto` defines.
 
 use std::net::SocketAddr;
 
@@ -12,122 +12,16 @@ use raft::state::{Cause, NodeId};
 use super::state::MigratedSegment;
 use crate::datapath::ClosedSegment;
 use crate::datapath::held::Forwarded;
-use crate::radius::account::Account;
+pub use crate::proto::migrate_request::Kind;
+use crate::proto::{Child, Give, SegmentEpoch};
+pub use crate::proto::{MigrateRequest, MigrateResponse, Part, Segments, Take};
 
 /// Bytes of migrated state per request, about 3,000 Child SAs. A single larger segment gets its own request.
 const TAKE_LEN_MAX: usize = 1 << 20;
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Question {
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4")]
-    pub kind: Option<Kind>,
-}
-
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Kind {
-    /// To the owner: move these segments.
-    #[prost(message, tag = "1")]
-    Give(Give),
-    /// To the target: hold packets for these segments.
-    #[prost(message, tag = "2")]
-    Open(Segments),
-    /// To the target: the segments' state.
-    #[prost(message, tag = "3")]
-    Take(Take),
-    /// To the target: the move is aborted.
-    #[prost(message, tag = "4")]
-    Abandon(Segments),
-}
-
-/// Segments with their current epochs.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Segments {
-    #[prost(message, repeated, tag = "1")]
-    pub segments: Vec<SegmentEpoch>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct SegmentEpoch {
-    #[prost(uint32, tag = "1")]
-    pub segment: u32,
-    #[prost(uint32, tag = "2")]
-    pub epoch: u32,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Give {
-    #[prost(message, optional, tag = "1")]
-    pub segments: Option<Segments>,
-    #[prost(uint64, tag = "2")]
-    pub to: u64,
-    #[prost(uint32, tag = "3")]
-    pub cause: u32,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Take {
-    #[prost(message, repeated, tag = "1")]
-    pub parts: Vec<Part>,
-}
-
-/// The migrated state of one segment.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Part {
-    #[prost(uint32, tag = "1")]
-    pub segment: u32,
-    /// The epoch that the sender has closed.
-    #[prost(uint32, tag = "2")]
-    pub epoch: u32,
-    #[prost(message, repeated, tag = "3")]
-    pub children: Vec<Child>,
-    #[prost(bytes = "vec", tag = "4")]
-    pub ike: Vec<u8>,
-    /// Keyed digests of inner packets that the sender forwarded and the receiver may also have received.
-    #[prost(bytes = "vec", tag = "5")]
-    pub digest_key: Vec<u8>,
-    #[prost(fixed64, repeated, tag = "6")]
-    pub digests: Vec<u64>,
-    #[prost(message, repeated, tag = "7")]
-    pub accounts: Vec<Account>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Child {
-    #[prost(fixed32, tag = "1")]
-    pub spi_in: u32,
-    #[prost(uint64, tag = "2")]
-    pub edge: u64,
-    #[prost(fixed64, repeated, tag = "3")]
-    pub seen: Vec<u64>,
-    #[prost(bool, tag = "4")]
-    pub confirmed: bool,
-    #[prost(string, tag = "5")]
-    pub peer: String,
-    #[prost(uint64, tag = "6")]
-    pub packets_in: u64,
-    #[prost(uint64, tag = "7")]
-    pub octets_in: u64,
-    #[prost(uint64, tag = "8")]
-    pub packets_out: u64,
-    #[prost(uint64, tag = "9")]
-    pub octets_out: u64,
-    #[prost(uint64, optional, tag = "10")]
-    pub heard_ago_ms: Option<u64>,
-}
-
-/// Success, or the reason for rejection.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Answer {
-    #[prost(string, optional, tag = "1")]
-    pub refused: Option<String>,
-    /// The responder's incarnation. Earlier versions omit it.
-    #[prost(fixed64, optional, tag = "2")]
-    pub by: Option<u64>,
-}
-
-impl Answer {
-    pub fn of(result: Result<(), String>) -> Answer {
-        Answer { refused: result.err(), by: None }
+impl MigrateResponse {
+    pub fn of(result: Result<(), String>) -> MigrateResponse {
+        MigrateResponse { refused: result.err(), by: None }
     }
 
     pub fn result(self) -> Result<Option<Incarnation>, String> {
@@ -135,18 +29,18 @@ impl Answer {
     }
 }
 
-impl Question {
-    pub fn give(segments: &[(Segment, Epoch)], to: NodeId, cause: Cause) -> Question {
+impl MigrateRequest {
+    pub fn give(segments: &[(Segment, Epoch)], to: NodeId, cause: Cause) -> MigrateRequest {
         let give = Give { segments: Some(segments.into()), to: to.0, cause: cause as u32 };
-        Question { kind: Some(Kind::Give(give)) }
+        MigrateRequest { kind: Some(Kind::Give(give)) }
     }
 
-    pub fn open(segments: &[(Segment, Epoch)]) -> Question {
-        Question { kind: Some(Kind::Open(segments.into())) }
+    pub fn open(segments: &[(Segment, Epoch)]) -> MigrateRequest {
+        MigrateRequest { kind: Some(Kind::Open(segments.into())) }
     }
 
     /// Splits `parts` into requests of at most `TAKE_LEN_MAX` bytes.
-    pub fn split_takes(parts: Vec<Part>) -> Vec<Question> {
+    pub fn split_takes(parts: Vec<Part>) -> Vec<MigrateRequest> {
         let mut takes: Vec<(usize, Take)> = Vec::new();
         for part in parts {
             let len = part.encoded_len();
@@ -158,11 +52,11 @@ impl Question {
                 _ => takes.push((len, Take { parts: vec![part] })),
             }
         }
-        takes.into_iter().map(|(_, take)| Question { kind: Some(Kind::Take(take)) }).collect()
+        takes.into_iter().map(|(_, take)| MigrateRequest { kind: Some(Kind::Take(take)) }).collect()
     }
 
-    pub fn abandon(segments: &[(Segment, Epoch)]) -> Question {
-        Question { kind: Some(Kind::Abandon(segments.into())) }
+    pub fn abandon(segments: &[(Segment, Epoch)]) -> MigrateRequest {
+        MigrateRequest { kind: Some(Kind::Abandon(segments.into())) }
     }
 }
 
@@ -231,7 +125,7 @@ impl From<&MigratedChild> for Child {
             octets_in: it.octets_in,
             packets_out: it.packets_out,
             octets_out: it.octets_out,
-            heard_ago_ms: it.inbound_idle_ms,
+            inbound_idle_ms: it.inbound_idle_ms,
         }
     }
 }
@@ -247,7 +141,7 @@ impl Child {
             octets_in: self.octets_in,
             packets_out: self.packets_out,
             octets_out: self.octets_out,
-            inbound_idle_ms: self.heard_ago_ms,
+            inbound_idle_ms: self.inbound_idle_ms,
         })
     }
 }
@@ -273,8 +167,8 @@ mod tests {
         let forwarded = Forwarded { key: [7; 32], digests: vec![1, u64::MAX] };
         let closed = ClosedSegment { children: vec![carried.clone()], forwarded: forwarded.clone() };
         let part = Part::new(Segment(7), Epoch(3), closed, &Secret::from(vec![9, 9]));
-        let request = Question::split_takes(vec![part]).remove(0).encode_to_vec();
-        let Some(Kind::Take(mut take)) = Question::decode(&request[..]).unwrap().kind else { panic!() };
+        let request = MigrateRequest::split_takes(vec![part]).remove(0).encode_to_vec();
+        let Some(Kind::Take(mut take)) = MigrateRequest::decode(&request[..]).unwrap().kind else { panic!() };
         let (segment, epoch, migrated) = take.parts.remove(0).read().unwrap();
         assert_eq!((segment, epoch, &migrated.children[&carried.spi_in]), (Segment(7), Epoch(3), &carried));
         assert_eq!((migrated.ike, migrated.forwarded), (vec![(Secret::from(vec![9, 9]), 0)], forwarded));
@@ -283,7 +177,7 @@ mod tests {
     #[test]
     fn large_state_is_split_across_requests() {
         let part = |octets: usize| Part { ike: vec![0; octets], ..Part::default() };
-        let takes = Question::split_takes([400_000, 500_000, 300_000, 3_000_000, 1].map(part).to_vec());
+        let takes = MigrateRequest::split_takes([400_000, 500_000, 300_000, 3_000_000, 1].map(part).to_vec());
         let sizes = takes.iter().map(|take| match &take.kind {
             Some(Kind::Take(take)) => take.parts.iter().map(|part| part.ike.len()).collect(),
             _ => Vec::new(),
@@ -292,7 +186,7 @@ mod tests {
             sizes.collect::<Vec<_>>(),
             [vec![400_000, 500_000], vec![300_000], vec![3_000_000], vec![1]]
         );
-        assert!(Question::split_takes(Vec::new()).is_empty());
+        assert!(MigrateRequest::split_takes(Vec::new()).is_empty());
     }
 
     #[test]
@@ -315,7 +209,7 @@ mod tests {
             octets_in: 2,
             packets_out: 3,
             octets_out: 4,
-            heard_ago_ms: Some(5),
+            inbound_idle_ms: Some(5),
         };
         let part = Part {
             segment: 7,
@@ -327,16 +221,16 @@ mod tests {
             accounts: Vec::new(),
         };
         for (name, request) in [
-            ("give", Question::give(&segments, NodeId(5), Cause::Drained)),
-            ("open", Question::open(&segments)),
-            ("take", Question::split_takes(vec![part]).remove(0)),
-            ("abandon", Question::abandon(&segments)),
+            ("give", MigrateRequest::give(&segments, NodeId(5), Cause::Drained)),
+            ("open", MigrateRequest::open(&segments)),
+            ("take", MigrateRequest::split_takes(vec![part]).remove(0)),
+            ("abandon", MigrateRequest::abandon(&segments)),
         ] {
             let old = golden::same(&format!("asks/move-{name}.v1.bin"), &request.encode_to_vec());
-            assert_eq!(Question::decode(&old[..]), Ok(request), "{name}");
+            assert_eq!(MigrateRequest::decode(&old[..]), Ok(request), "{name}");
         }
-        let answer = Answer::of(Err("why".into()));
+        let answer = MigrateResponse::of(Err("why".into()));
         let old = golden::same("asks/move-answer.v1.bin", &answer.encode_to_vec());
-        assert_eq!(Answer::decode(&old[..]), Ok(answer));
+        assert_eq!(MigrateResponse::decode(&old[..]), Ok(answer));
     }
 }

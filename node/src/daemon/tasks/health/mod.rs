@@ -21,7 +21,7 @@ use raft::{Cluster, RaftStatus, Role};
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
-use crate::cluster::stats::{Figures, Wanted};
+use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::cluster::time::ClusterClock;
 use crate::config::active::CurrentGateway;
 use crate::control::radius_restrictions;
@@ -116,7 +116,7 @@ impl HealthChecker {
         let digest = self.checks.is_multiple_of(DIGEST_EVERY);
         self.checks = self.checks.wrapping_add(1);
         let HealthContext { rpc, gateway, replication, .. } = context;
-        let wanted = Wanted { digest, ..Wanted::default() };
+        let wanted = StatsRequest { digest, ..StatsRequest::default() };
         let overview = Overview::gather(cluster, rpc, gateway, replication, &wanted).await;
         self.check_peers(context, &overview, digest);
         let raft = cluster.status();
@@ -220,7 +220,7 @@ fn cluster_health(observe: &Observe, overview: &Overview) {
 /// Returns the nodes whose state differs from this node's at the same log index (I10).
 fn differing(overview: &Overview) -> Vec<String> {
     let Some(local) = overview.stats.get(&overview.raft.node) else { return Vec::new() };
-    let differs = |stats: &Figures| stats.applied == local.applied && stats.digest != local.digest;
+    let differs = |stats: &NodeStats| stats.applied == local.applied && stats.digest != local.digest;
     let differing = overview.stats.iter().filter(|(_, stats)| differs(stats));
     differing.filter_map(|(&node, _)| overview.name(node)).collect()
 }

@@ -1,0 +1,19 @@
+//! Generates the types of `src/proto.rs` from the files in `proto/`. `protox` parses them, so `protoc` is not needed.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=proto");
+    let files = [
+        "accounting.proto",
+        "clock.proto",
+        "crl.proto",
+        "fence.proto",
+        "forward.proto",
+        "half_open.proto",
+        "migration.proto",
+        "session_timeout.proto",
+        "stats.proto",
+    ];
+    let descriptors = protox::compile(files, ["proto"])?;
+    prost_build::Config::new().btree_map(["."]).compile_fds(descriptors)?;
+    Ok(())
+}
