@@ -11,12 +11,12 @@ use super::{Source, assert_none, sources};
 const ORDERS: [(&str, &str); 3] = [
     (
         "node",
-        "error runtime io api output config observe datapath control cluster steering failover radius segment crl \
-         daemon demo bench cli",
+        "proto error runtime io api output config observe datapath control cluster steering failover radius segment \
+         crl daemon demo bench cli",
     ),
     (
         "raft",
-        "blocking metrics timing progress state pki store types transport continuity adapter cluster join",
+        "proto blocking metrics timing progress state pki store types transport continuity adapter cluster join",
     ),
     ("testbed", "support checkers model net fixtures chaos scenarios bench sim tools"),
 ];
