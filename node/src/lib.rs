@@ -14,6 +14,7 @@
 //! Each module may import only those listed above it; `testbed/tests/tidy/imports.rs` enforces the order.
 //!
 //! ```text
+//!   proto     the protobuf messages, generated from `proto/*.proto`
 //!   error     user-facing errors and exit codes
 //!   runtime   tokio runtimes, actors, mailboxes
 //!   io        sockets, TUN, netlink, offloads; all unsafe code

@@ -30,7 +30,7 @@ fn results_go_to_stdout_and_errors_to_stderr() {
         "cannot reach pontoon on /nowhere/control.sock: not running\n\
          \x20 try   sudo systemctl start pontoon\n\
          \x20 or    pontoon run --config node.toml\n\
-         \x20 or    name its socket with --socket or PONTOON_SOCKET, if it is another one\n"
+         \x20 or    set --socket or PONTOON_SOCKET if the daemon uses another socket\n"
     );
 
     let bench = pontoon(&["bench", "nothing"]);
@@ -91,7 +91,7 @@ fn shipped_config_files_are_valid() {
     }
     let check = pontoon(&["check", gateway.to_str().expect("UTF-8")]);
     assert_eq!(check.status.code(), Some(0), "{}", text(&check.stdout));
-    assert!(text(&check.stdout).ends_with("gateway.toml: no mistakes\n"), "{}", text(&check.stdout));
+    assert!(text(&check.stdout).ends_with("gateway.toml: no problems\n"), "{}", text(&check.stdout));
 }
 
 #[test]

@@ -59,7 +59,10 @@ fn every_code_is_raised_outside_tests() {
     let mut code = String::new();
     for path in paths {
         let relative = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-        if relative.contains("tests") || relative.starts_with("node/src/observe/") {
+        // `observe` defines the codes; only one of its files raises one.
+        let defines =
+            relative.starts_with("node/src/observe/") && !relative.ends_with("radius_restrictions.rs");
+        if relative.contains("tests") || defines {
             continue;
         }
         let text = read(&relative);

@@ -26,7 +26,7 @@ impl HttpUrl {
         const EXAMPLE: &str = "as in http://pki.example.org/corp.crl";
         let wrong = |why: &str, help: &str| (format!("{text:?} {why}"), help.to_owned());
         let uri: Option<Uri> = text.parse().ok().filter(|_| text.len() <= TEXT_LEN_MAX);
-        let uri = uri.ok_or_else(|| wrong("is no address", EXAMPLE))?;
+        let uri = uri.ok_or_else(|| wrong("is not a valid URL", EXAMPLE))?;
         match uri.scheme_str() {
             Some("http") => {}
             Some("https") => {

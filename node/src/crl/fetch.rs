@@ -182,11 +182,7 @@ pub(super) mod tests {
             ("http://a b/", "is not a valid URL"),
             (&format!("http://a/{}", "x".repeat(TEXT_LEN_MAX)), "is not a valid URL"),
         ] {
-            assert!(
-                parse(text).is_err_and(|validator| validator.ends_with(why)),
-                "{text}: {:?}",
-                parse(text)
-            );
+            assert!(parse(text).is_err_and(|error| error.ends_with(why)), "{text}: {:?}", parse(text));
         }
     }
 

@@ -65,12 +65,12 @@ impl JoinToken {
     pub fn reveal(&self) -> String {
         let body = format!(
             "{PREFIX}{VERSION}.{}.{}.{}",
-            hex::encode(&self.ca_fingerprint),
-            hex::encode(&self.id.0.to_be_bytes()),
+            hex::encode(self.ca_fingerprint),
+            hex::encode(self.id.0.to_be_bytes()),
             hex::encode(self.secret.as_bytes())
         );
         let checksum = crc32c::crc32c(body.as_bytes());
-        format!("{body}.{}", hex::encode(&checksum.to_be_bytes()))
+        format!("{body}.{}", hex::encode(checksum.to_be_bytes()))
     }
 }
 

@@ -1,12 +1,12 @@
-//! Builds the images without a registry: the bases from Debian packages, the release binary from this workspace.
+//! Builds the images without a registry: the bases from Debian packages, the program from this workspace.
 
 use std::path::Path;
 use std::process::Command;
 
 use super::docker;
-use crate::net::world::sandbox;
+use crate::net::world::{pontoon, sandbox};
 use crate::support::outcome::{Context, Result};
-use crate::support::{exec, root};
+use crate::support::{cargo, exec, root};
 use crate::tools::package;
 
 const BASE: &str = "pontoon/base";
@@ -42,7 +42,9 @@ pub fn make() -> Result {
         std::fs::copy(&path, scripts.join(name)).context(path.display())?;
     }
     let program = context.path().join("pontoon");
-    std::fs::copy(package::release_program()?, &program).context("the program")?;
+    // `cargo verify --full` checks the containers with its own test build, which saves a release build.
+    let built = if cargo::FAULTS { pontoon::program()? } else { package::release_program()? };
+    std::fs::copy(built, &program).context("the program")?;
     exec::run(Command::new("strip").arg(&program))?;
     let dockerfile = scripts.join("Dockerfile");
     for target in ["gateway", "client", "server"] {

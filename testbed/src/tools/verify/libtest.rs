@@ -20,6 +20,7 @@ pub const REAL_TIME: &[&str] = &[
     "a_busy_control_plane_delays_no_heartbeat",
     "drain_skips_unresponsive_nodes",
     "a_drain_loses_nothing",
+    "getting_started_commands_connect_a_client",
 ];
 
 /// Number of test programs that run in parallel. Many of their tests wait for timers or the disk.
