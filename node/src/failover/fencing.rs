@@ -116,7 +116,11 @@ impl FenceTable {
         }
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries.entry(from).or_default();
-        if entry.fenced == Some((claim.incarnation, member.fence_generation)) {
+        // `view` was taken before the lock, so the grant may be of a later generation than it knows.
+        let covers = |(incarnation, generation): (Incarnation, u64)| {
+            incarnation == claim.incarnation && generation >= member.fence_generation
+        };
+        if entry.fenced.is_some_and(covers) {
             return ProbeStatus::Fenced;
         }
         // Any remaining grant covers an earlier incarnation or generation, so it has ended for good.
@@ -331,6 +335,21 @@ mod tests {
         let claim = ProbeClaim { incarnation: next, ..cluster.claim() };
         assert_eq!(probe(&table, &cluster, claim), ProbeStatus::Acknowledged);
         assert_eq!(table.fence(target, cluster.view(), Millis(2_300)), None, "outdated incarnation");
+    }
+
+    #[test]
+    fn outdated_view_does_not_end_later_grant() {
+        let (mut cluster, table) = (TestCluster::new(), new_table());
+        let earlier = cluster.state.clone();
+        cluster.apply(Command::Unfence(Unfence { node: cluster.peer, fence_generation: 0 }));
+        let target = FenceTarget { generation: 1, ..cluster.target() };
+        table.fence(target, cluster.view(), Millis(1_100)).unwrap();
+        let view = VoterView { members: earlier.members(), ..cluster.view() };
+        assert_eq!(
+            table.acknowledge(cluster.peer, cluster.claim(), view, Millis(1_200)),
+            ProbeStatus::Fenced
+        );
+        assert!(table.is_fenced(target));
     }
 
     #[test]
