@@ -35,6 +35,8 @@ fn generate_assets(program: &Path, dir: &Path) -> Result {
         fs::remove_dir_all(dir).context(dir.display())?;
     }
     exec::run(Command::new(program).args(["man", "--dir"]).arg(dir.join("man")))?;
+    // cargo-deb compresses no file that comes from the target directory.
+    exec::run(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(dir.join("man")))?;
     for shell in ["bash", "zsh", "fish"] {
         let script = exec::run(Command::new(program).args(["completions", shell]))?;
         fs::write(dir.join(shell), script).context(dir.display())?;
