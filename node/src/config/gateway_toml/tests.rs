@@ -197,7 +197,7 @@ fn initiated_connection_requires_exact_peer() {
     assert_eq!(connection.initiation_target().unwrap().1, Some(Identity::parse("branch1")));
     let with_pool = initiating.replace("version = 1", "version = 1\n[pools.a]\naddresses = \"10.9.0.0/16\"");
     for (text, why) in [
-        (initiating.replace("address = \"198.51.100.40\", ", ""), "it has no remote.address to call"),
+        (initiating.replace("address = \"198.51.100.40\", ", ""), "it has no remote.address to initiate to"),
         (
             initiating.replace("id = \"branch1\"", "id = \"branch*\""),
             "its remote.id is not an exact identity, so no pre-shared key can be selected",
