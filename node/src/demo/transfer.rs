@@ -77,7 +77,7 @@ pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Resul
         sent += len as u64;
     }
     stream.shutdown(std::net::Shutdown::Write)?;
-    Ok(Some(hex::encode(&hash.finalize())))
+    Ok(Some(hex::encode(hash.finalize())))
 }
 
 /// The result of a download.
@@ -121,7 +121,7 @@ pub fn fetch(server: SocketAddr, arrived: &AtomicU64) -> io::Result<Fetched> {
         rest.clear();
         rest.extend_from_slice(&chunk[..len]);
     }
-    Ok(Fetched { octets, sha256: hex::encode(&hash.finalize()), took: started.elapsed(), longest_stall })
+    Ok(Fetched { octets, sha256: hex::encode(hash.finalize()), took: started.elapsed(), longest_stall })
 }
 
 /// Returns the header section, including its empty line, and any bytes read beyond it.
@@ -186,7 +186,7 @@ mod tests {
             assert_eq!(Some(fetched.sha256.clone()), server.join().unwrap().unwrap());
             let mut whole = vec![0; octets as usize];
             SeededRng::new(7).fill(&mut whole);
-            assert_eq!(fetched.sha256, hex::encode(&Sha256::digest(&whole)), "the hash is known in advance");
+            assert_eq!(fetched.sha256, hex::encode(Sha256::digest(&whole)), "the hash is known in advance");
         }
     }
 
