@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The caller must pass every IKE datagram to `handle`, call `timeout` at `next_timeout`, and send the datagrams in the
-//! `Output` of each call. ESP packets go through `seal` and `open`.
+//! `Output` of each call. ESP packets go through `seal` and `open`. `udp` frames both for a socket.
 
 mod additional_ke;
 mod auth;
@@ -26,6 +26,7 @@ mod request;
 mod responder;
 mod sa;
 mod tunnel;
+pub mod udp;
 
 pub use authentication::Certificates;
 pub use dialect::{Dialect, PayloadSlot};
@@ -36,14 +37,17 @@ pub use tunnel::Tunnel;
 use std::net::{IpAddr, SocketAddr};
 
 use crypto::Secret;
+use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
+use crypto::prf::Prf;
 use crypto::rng::Rng;
 use crypto::tls::Version;
 
 use crate::datagram::Datagram;
 use crate::limits;
-use crate::policy::{EspProposal, Identity, IkeProposal, Selector};
+use crate::policy::{EspProposal, Identity, IkeProposal, Network, Selector};
 use crate::record::{ChildKeys, EspSuite, IkeKeys, IkeSuite};
+use crate::spec::{PORT_IKE, PORT_NAT_T};
 use crate::types::{ChildSpi, Millis, Spi};
 use crate::wire::{ExchangeType, Header, NotifyType};
 
@@ -82,6 +86,42 @@ pub struct Config {
     pub dpd_ms: u64,
     /// Emulation of another vendor's client.
     pub dialect: Dialect,
+}
+
+impl Config {
+    /// Configures a client that leases an IPv4 address to reach `remote` with UDP-encapsulated ESP. It proposes the AEAD
+    /// cipher `aead` for IKE and ESP, with HMAC-SHA-256 and X25519.
+    pub fn new(
+        local: IpAddr,
+        gateway: IpAddr,
+        id: &str,
+        psk: &[u8],
+        aead: Cipher,
+        remote: Network,
+    ) -> Config {
+        let protection = Protection::new(aead, None).expect("the cipher is an AEAD");
+        Config {
+            local: (local, PORT_IKE).into(),
+            gateway: (gateway, PORT_IKE).into(),
+            local_nat_t: (local, PORT_NAT_T).into(),
+            gateway_nat_t: (gateway, PORT_NAT_T).into(),
+            local_id: Identity::parse(id),
+            gateway_id: None,
+            psk: Secret::from_slice(psk),
+            ppk: None,
+            ike: vec![IkeProposal::new(protection, Prf::HmacSha256, Group::Curve25519)],
+            esp: vec![EspProposal::new(protection, None, Some(false))],
+            ask_ip4: true,
+            ask_ip6: false,
+            local_ts: Vec::new(),
+            remote_ts: vec![Selector::network(remote)],
+            encapsulate: true,
+            initial_contact: false,
+            retransmit: Retransmit::default(),
+            dpd_ms: 0,
+            dialect: Dialect::default(),
+        }
+    }
 }
 
 /// Fits the 1,280-octet minimum IPv6 MTU, after the IPv6 and UDP headers and the non-ESP marker.
@@ -334,6 +374,10 @@ impl Client {
         let next = requests.chain(init).chain(leftovers).min();
         let idle = next.is_none() && self.config.dpd_ms > 0;
         next.or(idle.then(|| self.last_received.after(self.config.dpd_ms)))
+    }
+
+    pub fn is_due(&self, now: Millis) -> bool {
+        self.next_timeout().is_some_and(|at| at <= now)
     }
 
     /// Queues a command behind the earlier requests. Returns false if the SA does not exist or the gateway may not know

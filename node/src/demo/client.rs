@@ -10,18 +10,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
-use ipsec::client::Event;
+use crypto::cipher::Cipher;
+use crypto::rng::OsRng;
+use ipsec::client::{Client, Config, Event};
+use ipsec::policy::{Identity, Network};
 
-use super::ledger::IntervalSet;
-use super::net::{CLIENT, NET, Net, OUTSIDE_DEVICE, PREFIX, Via};
+use super::driver::{ClientEvent, Driver};
+use super::ledger::{IntervalSet, WireRecorder, WireReport};
+use super::net::{CLIENT, NET, Net, OUTSIDE_DEVICE, PREFIX, SERVICE, Via};
 use super::part;
 use super::protocol::{Done, FromClient, ToClient, Up};
 use super::server::{self, ECHO, HTTP};
 use super::transfer::{self, Fetched};
-use super::tunnel::{Tunnel, TunnelEvent};
 use crate::error::UserError;
+use crate::io::clock::{Clock, SystemClock};
 use crate::io::{OpenError, TunDevice, TunOptions, Waker};
 use crate::steering;
+
+pub const CLIENT_ID: &str = "anna@example.org";
+pub const GATEWAY_ID: &str = "gw.example.org";
 
 const DEVICE: &str = "tunnel0";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -50,14 +57,30 @@ fn connect() -> Result<(), UserError> {
         net.add_address(OUTSIDE_DEVICE, CLIENT, PREFIX).await?;
         net.set_up(OUTSIDE_DEVICE).await
     })?;
-    let (tunnel, up) = Tunnel::open(&psk).and_then(bring_up)?;
+    let (driver, up) = bring_up(config(&psk))?;
     let probes = Probes::start(up.inner)?;
     part::send_report(&FromClient::Up(up));
-    Connected::new(tunnel, probes).run()
+    Connected::new(driver, probes).run()
 }
 
-/// Waits for the IKE SA and its Child SA, then creates the TUN device.
-fn bring_up(mut tunnel: Tunnel) -> Result<(Tunnel, Up), UserError> {
+/// Returns the demo client's configuration with this pre-shared key.
+pub fn config(psk: &str) -> Config {
+    let remote = Network { address: NET.0.into(), prefix: NET.1 };
+    let config =
+        Config::new(CLIENT.into(), SERVICE.into(), CLIENT_ID, psk.as_bytes(), Cipher::AesGcm256, remote);
+    Config { gateway_id: Some(Identity::parse(GATEWAY_ID)), ..config }
+}
+
+/// Establishes the IKE SA and its Child SA, then creates the TUN device.
+fn bring_up(config: Config) -> Result<(Driver, Up), UserError> {
+    let socket = |local| {
+        crate::io::UdpSocket::open(local)
+            .map_err(|error| UserError::failed(format!("demo client: {error}")).why(error.help))
+    };
+    let mut driver =
+        Driver::new(vec![socket(config.local)?, socket(config.local_nat_t)?]).map_err(io_error)?;
+    let (client, output) = Client::new(config, SystemClock.now(), &mut OsRng);
+    driver.add(client, output);
     let started = Instant::now();
     let (mut ike, mut child) = (None, None);
     while ike.is_none() || child.is_none() {
@@ -66,20 +89,20 @@ fn bring_up(mut tunnel: Tunnel) -> Result<(Tunnel, Up), UserError> {
             let why = format!("no response within {} s", CONNECT_TIMEOUT.as_secs());
             return Err(UserError::failed("the client cannot connect").why(why));
         }
-        for event in tunnel.poll(Some(left.as_millis() as u32 + 1))? {
+        for ClientEvent { event, .. } in
+            driver.poll(Some(left.as_millis() as u32 + 1), |_| {}).map_err(io_error)?
+        {
             match event {
-                TunnelEvent::Ike(Event::Up { spi, gateway_spi, addresses, .. }) => {
-                    ike = Some(((spi.0, gateway_spi.0), addresses));
+                Event::Up { spi, gateway_spi, addresses, .. } => {
+                    ike = Some(((spi.0, gateway_spi.0), addresses))
                 }
-                TunnelEvent::Ike(Event::ChildUp { spi_in, spi_out, .. }) => {
-                    child = Some((spi_in.0, spi_out.0))
-                }
-                TunnelEvent::Ike(event @ (Event::Refused { .. } | Event::Down(_))) => {
+                Event::ChildUp { spi_in, spi_out, .. } => child = Some((spi_in.0, spi_out.0)),
+                Event::Refused { .. } | Event::Down(_) => {
                     return Err(
                         UserError::failed("the gateway rejected the client").why(format!("{event:?}"))
                     );
                 }
-                TunnelEvent::Ike(_) | TunnelEvent::Resumed(_) => {}
+                _ => {}
             }
         }
     }
@@ -91,8 +114,14 @@ fn bring_up(mut tunnel: Tunnel) -> Result<(Tunnel, Up), UserError> {
         IpAddr::V6(_) => None,
     });
     let (inner, child_spis) = inner.zip(child).ok_or_else(none)?;
-    tunnel.attach(device(inner)?)?;
-    Ok((tunnel, Up { took_ms, inner, ike_spis, child_spis }))
+    driver.attach(device(inner)?).map_err(io_error)?;
+    // The summary counts only the messages after the tunnel came up.
+    driver.ike_messages = 0;
+    Ok((driver, Up { took_ms, inner, ike_spis, child_spis }))
+}
+
+fn io_error(error: io::Error) -> UserError {
+    UserError::failed("I/O error on the client's socket or TUN device").why(error)
 }
 
 /// Creates the TUN device with the inner address and a route to the protected network.
@@ -170,7 +199,8 @@ type DownloadOutcome = (io::Result<Fetched>, u64);
 
 /// The client after its tunnel is established.
 struct Connected {
-    tunnel: Tunnel,
+    driver: Driver,
+    wire: WireRecorder,
     probes: Probes,
     commands: Receiver<ToClient>,
     ended: (Sender<DownloadOutcome>, Receiver<DownloadOutcome>),
@@ -181,25 +211,32 @@ struct Connected {
 }
 
 impl Connected {
-    fn new(tunnel: Tunnel, probes: Probes) -> Connected {
+    fn new(driver: Driver, probes: Probes) -> Connected {
         let (sender, commands) = mpsc::channel();
-        let waker = tunnel.waker();
+        let waker = driver.waker();
         std::thread::spawn(move || forward_commands(&sender, &waker));
         let arrived = Arc::new(AtomicU64::new(0));
-        let ended = mpsc::channel();
-        Connected { tunnel, probes, commands, ended, arrived, progress: None, changes: Vec::new() }
+        let (wire, ended) = (WireRecorder::default(), mpsc::channel());
+        Connected { driver, wire, probes, commands, ended, arrived, progress: None, changes: Vec::new() }
     }
 
     fn run(mut self) -> Result<(), UserError> {
         loop {
-            for event in self.tunnel.poll(None)? {
+            // The clock is read once per batch.
+            let mut arrived = None;
+            let events = self.driver.poll(None, |packet| {
+                if let Some(resumed) = self.wire.record_esp(packet, *arrived.get_or_insert_with(Instant::now))
+                {
+                    part::send_report(&FromClient::Resumed(resumed));
+                }
+            });
+            for ClientEvent { event, .. } in events.map_err(io_error)? {
                 match event {
-                    TunnelEvent::Resumed(resumed) => part::send_report(&FromClient::Resumed(resumed)),
-                    TunnelEvent::Ike(Event::Alive) => {}
-                    TunnelEvent::Ike(Event::Down(end)) => {
+                    Event::Alive => {}
+                    Event::Down(end) => {
                         return Err(UserError::failed("the tunnel went down").why(format!("{end:?}")));
                     }
-                    TunnelEvent::Ike(event) => self.changes.push(format!("{event:?}")),
+                    event => self.changes.push(format!("{event:?}")),
                 }
             }
             while let Ok(command) = self.commands.try_recv() {
@@ -219,7 +256,7 @@ impl Connected {
     fn download(&mut self, octets: u64) {
         self.progress = Some(((octets / PROGRESS_REPORTS).max(1), 0));
         part::send_report(&FromClient::Progress(0));
-        let (arrived, ended, waker) = (self.arrived.clone(), self.ended.0.clone(), self.tunnel.waker());
+        let (arrived, ended, waker) = (self.arrived.clone(), self.ended.0.clone(), self.driver.waker());
         let probes = self.probes.clone();
         std::thread::spawn(move || {
             let fetched = transfer::fetch(HTTP, &arrived);
@@ -239,7 +276,7 @@ impl Connected {
     }
 
     fn done(&self, fetched: Fetched, probes_lost: u64) -> Done {
-        let client = self.tunnel.client();
+        let client = &self.driver.clients()[0];
         Done {
             octets: fetched.octets,
             sha256: fetched.sha256,
@@ -249,7 +286,7 @@ impl Connected {
             changes: self.changes.clone(),
             ike_spis: client.ike_keys().map(|(ours, theirs, ..)| (ours.0, theirs.0)).collect(),
             child_spis: client.children().iter().map(|child| (child.spi_in.0, child.spi_out.0)).collect(),
-            wire: self.tunnel.wire().report(),
+            wire: WireReport { ike_messages: self.driver.ike_messages, ..self.wire.report() },
         }
     }
 }

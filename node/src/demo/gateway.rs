@@ -11,11 +11,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use tokio::process::Command;
 
+use super::client::{CLIENT_ID, GATEWAY_ID};
 use super::net::{INSIDE, INSIDE_DEVICE, NodeAddresses, OUTSIDE_DEVICE, POOL, PREFIX, SERVICE};
 use super::part::{self, RESPONSE_TIMEOUT, Subprocess};
 use super::protocol::{FromMachine, ToMachine};
 use super::sandbox::RUN_DIR;
-use super::tunnel::{CLIENT_ID, GATEWAY_ID};
 use crate::api;
 use crate::api::Condition;
 use crate::config::{GatewaySource, Timing};

@@ -72,11 +72,6 @@ pub struct WireReport {
 }
 
 impl WireRecorder {
-    /// Counts an IKE message, in either direction, after the tunnel came up.
-    pub fn record_ike(&mut self) {
-        self.report.ike_messages += 1;
-    }
-
     /// Records a sealed ESP packet from the gateway. Returns `Some` if it is the first of a new epoch.
     pub fn record_esp(&mut self, packet: &[u8], now: Instant) -> Option<Resumed> {
         let head: &[u8; HEADER_LEN] = packet.first_chunk()?;

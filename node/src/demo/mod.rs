@@ -10,11 +10,12 @@
 //!
 //! `sandbox` creates the namespaces, `net` the bridges and veth pairs, and `part` the subprocesses, which exchange
 //! `protocol` messages. `gateway` administers the cluster. `machine`, `client` and `server` are the subprocesses' main
-//! loops, supported by `tunnel`, `ledger` and `transfer`. `show` prints progress and `results` checks the outcome. The
+//! loops, supported by `driver`, `ledger` and `transfer`. `show` prints progress and `results` checks the outcome. The
 //! demo is also the smoke test of a release.
 
 mod args;
 mod client;
+pub mod driver;
 mod gateway;
 mod ledger;
 mod machine;
@@ -26,7 +27,6 @@ mod sandbox;
 mod server;
 mod show;
 mod transfer;
-mod tunnel;
 
 use std::ffi::OsStr;
 use std::fs;
@@ -50,8 +50,8 @@ use results::{Failure, Observations};
 use sandbox::Sandbox;
 use show::ProgressPrinter;
 
+pub(crate) use client::{CLIENT_ID, GATEWAY_ID, config as client_config};
 pub use results::{Gap, Summary};
-pub(crate) use tunnel::{CLIENT_ID, GATEWAY_ID, config as client_config};
 
 /// Default number of nodes: the smallest cluster that survives the loss of one.
 const NODES: u8 = 3;

@@ -11,21 +11,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crypto::Secret;
-use crypto::cipher::{Cipher, Protection};
-use crypto::kex::Group;
-use crypto::prf::Prf;
+use crypto::cipher::Cipher;
 use crypto::rng::OsRng;
-use ipsec::client::{Client, ClientCommand, Config, Dialect, EndReason, Event, Output, Retransmit};
-use ipsec::datagram::Datagram;
-use ipsec::policy::{EspProposal, Identity, IkeProposal, Network, Selector};
-use ipsec::spec::NON_ESP_MARKER;
+use ipsec::client::udp::{self, Incoming};
+use ipsec::client::{Client, ClientCommand, Config, EndReason, Event, Output, Retransmit};
+use ipsec::policy::Network;
 use ipsec::types::{Millis, Spi};
-use ipsec::wire::{Class, Port, classify};
 
-use super::checker;
-use super::checker::{Invariant, Probe};
-use super::host::{IKE, NAT_T, SERVICE};
+use super::checker::{Invariant, Probe, SharedChecker};
+use super::host::{NAT_T, SERVICE};
 use super::profile::scaled;
 use super::rng::SimRng;
 
@@ -133,7 +127,7 @@ impl SimClient {
         all.skip_while(|spi| Some(*spi) != self.established_spi)
     }
 
-    fn is_damaged(&self, checker: &checker::SharedChecker) -> bool {
+    fn is_damaged(&self, checker: &SharedChecker) -> bool {
         self.spis().any(|spi| checker.lock().is_damaged(spi, self.address.ip()))
     }
 
@@ -142,13 +136,7 @@ impl SimClient {
         (self.client, self.established_spi, self.leaving, self.rekeying) = (None, None, false, false);
     }
 
-    pub fn step(
-        &mut self,
-        now: u64,
-        settled: bool,
-        checker: &checker::SharedChecker,
-        out: &mut Vec<ToGateway>,
-    ) {
+    pub fn step(&mut self, now: u64, settled: bool, checker: &SharedChecker, out: &mut Vec<ToGateway>) {
         if self.is_damaged(checker) {
             self.damaged_at.get_or_insert(now);
         }
@@ -161,7 +149,7 @@ impl SimClient {
         }
         let Some(client) = &mut self.client else { return };
         self.rekeying &= client.next_timeout().is_some();
-        if client.next_timeout().is_some_and(|at| at.0 <= now) {
+        if client.is_due(Millis(now)) {
             let output = client.timeout(Millis(now), &mut OsRng);
             self.handle_output(now, output, checker, out);
         }
@@ -172,7 +160,7 @@ impl SimClient {
     }
 
     /// Connects, or performs a random action on the connection.
-    fn act(&mut self, now: u64, settled: bool, checker: &checker::SharedChecker, out: &mut Vec<ToGateway>) {
+    fn act(&mut self, now: u64, settled: bool, checker: &SharedChecker, out: &mut Vec<ToGateway>) {
         let (min, max) = ACTION_INTERVAL_MS;
         self.next_action = if settled { now + 100 } else { now + scaled(self.rng.between(min, max)) };
         let Some(client) = &mut self.client else {
@@ -231,23 +219,20 @@ impl SimClient {
         &mut self,
         now: u64,
         port: u16,
-        mut octets: Vec<u8>,
-        checker: &checker::SharedChecker,
+        mut payload: Vec<u8>,
+        checker: &SharedChecker,
         out: &mut Vec<ToGateway>,
     ) {
         let Some(client) = &mut self.client else { return };
-        let class = classify(if port == NAT_T { Port::NatT } else { Port::Ike }, &octets);
-        match class {
-            Class::Ike { at } => {
-                let local = SocketAddr::new(self.address.ip(), port);
-                let message = Datagram::new(local, (SERVICE, port).into(), octets.split_off(at));
+        match udp::decode((self.address.ip(), port).into(), (SERVICE, port).into(), &payload) {
+            Some(Incoming::Ike(message)) => {
                 if let Ok(output) = client.handle(&message, Millis(now), &mut OsRng) {
                     self.handle_output(now, output, checker, out);
                 }
             }
-            Class::Esp { .. } => {
+            Some(Incoming::Esp) => {
                 let addresses = client.addresses().to_vec();
-                let Some(inner) = client.open(&mut octets, Millis(now)) else { return };
+                let Some(inner) = client.open(&mut payload, Millis(now)) else { return };
                 match Probe::read(inner) {
                     Some(probe) if probe.client == self.index && addresses.contains(&probe.to.into()) => {
                         (self.answered_at, self.answers) = (now, self.answers + 1);
@@ -259,23 +244,12 @@ impl SimClient {
                     ),
                 }
             }
-            Class::Keepalive | Class::Drop(_) => {}
+            None => {}
         }
     }
 
-    fn handle_output(
-        &mut self,
-        now: u64,
-        output: Output,
-        checker: &checker::SharedChecker,
-        out: &mut Vec<ToGateway>,
-    ) {
-        for Datagram { local, octets, .. } in output.datagrams {
-            match local.port() {
-                NAT_T => out.push((NAT_T, [&NON_ESP_MARKER[..], &octets].concat())),
-                _ => out.push((IKE, octets)),
-            }
-        }
+    fn handle_output(&mut self, now: u64, output: Output, checker: &SharedChecker, out: &mut Vec<ToGateway>) {
+        out.extend(output.datagrams.iter().map(|datagram| (datagram.peer.port(), udp::encode(datagram))));
         for event in output.events {
             let is_stale = self.established_spi.is_some_and(|spi| checker.lock().is_stale(spi));
             match event {
@@ -321,36 +295,11 @@ impl SimClient {
 }
 
 fn config(index: u64, address: SocketAddr, has_psk: bool) -> Config {
-    let at = |ip: IpAddr, port| SocketAddr::new(ip, port);
-    let protection = |cipher| Protection::new(cipher, None);
-    let network = Network { address: Ipv4Addr::new(10, 10, 0, 0).into(), prefix: 24 };
-    Config {
-        local: at(address.ip(), IKE),
-        gateway: (SERVICE, IKE).into(),
-        local_nat_t: at(address.ip(), NAT_T),
-        gateway_nat_t: (SERVICE, NAT_T).into(),
-        local_id: Identity::parse(&format!("guest-{index}@example.org")),
-        gateway_id: None,
-        psk: Secret::from_slice(if has_psk { SECRET } else { b"a guess that is not right" }),
-        ppk: None,
-        ike: protection(Cipher::AesGcm128)
-            .map(|protection| IkeProposal::new(protection, Prf::HmacSha256, Group::Curve25519))
-            .into_iter()
-            .collect(),
-        esp: protection(Cipher::AesGcm128)
-            .map(|protection| EspProposal::new(protection, None, Some(false)))
-            .into_iter()
-            .collect(),
-        ask_ip4: true,
-        ask_ip6: false,
-        local_ts: Vec::new(),
-        remote_ts: vec![Selector::network(network)],
-        encapsulate: true,
-        initial_contact: false,
-        retransmit: RETRANSMIT,
-        dpd_ms: 0,
-        dialect: Dialect::default(),
-    }
+    let id = format!("guest-{index}@example.org");
+    let psk = if has_psk { SECRET } else { b"a guess that is not right" };
+    let remote = Network { address: Ipv4Addr::new(10, 10, 0, 0).into(), prefix: 24 };
+    let config = Config::new(address.ip(), SERVICE.into(), &id, psk, Cipher::AesGcm128, remote);
+    Config { retransmit: RETRANSMIT, ..config }
 }
 
 pub const SECRET: &[u8] = b"correct horse battery staple";

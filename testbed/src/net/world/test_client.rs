@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use crypto::Secret;
 use crypto::rng::{OsRng, Rng as _, SeededRng};
+use ipsec::client::udp::{self, Incoming};
 use ipsec::client::{Client, ClientCommand, Config, Output, Retransmit};
 use ipsec::datagram::Datagram;
-use ipsec::spec::{NON_ESP_MARKER, PORT_NAT_T};
 use ipsec::types::{Segment, Spi};
 use ipsec::wire::{ExchangeType, Header};
 use node::io::clock::{Clock, SystemClock};
 
-use super::{CLIENT, SERVICE};
+use super::CLIENT;
 use crate::net::client::config;
 use crate::support::outcome::{Context, Result};
 
@@ -54,7 +54,7 @@ pub struct TestClient {
     local: SocketAddr,
     /// The responder SPI of the first IKE SA, once known.
     gateway: Option<Spi>,
-    held: Option<Vec<Vec<u8>>>,
+    held: Option<Vec<Datagram>>,
     faults: SendFaults,
     rng: SeededRng,
     counters: SendCounters,
@@ -103,8 +103,8 @@ impl TestClient {
 
     /// Sends the queued messages in order and stops queueing.
     pub fn release(&mut self) {
-        for octets in self.held.take().unwrap_or_default() {
-            self.send(&octets);
+        for datagram in self.held.take().unwrap_or_default() {
+            self.send(&datagram);
         }
     }
 
@@ -135,16 +135,15 @@ impl TestClient {
         self.socket.set_read_timeout(Some(due.clamp(Duration::from_millis(1), POLL_INTERVAL)))?;
         let mut buffer = [0; 4_096];
         if let Ok((len, from)) = self.socket.recv_from(&mut buffer)
-            && let Some(octets) = buffer[..len].strip_prefix(&NON_ESP_MARKER)
+            && let Some(Incoming::Ike(message)) = udp::decode(self.local, from, &buffer[..len])
         {
-            let message = Datagram::new(self.local, from, octets.to_vec());
             // A message that the client rejects has no effect.
             if let Ok(output) = self.client.handle(&message, SystemClock.now(), &mut OsRng) {
                 self.process_output(output);
             }
         }
         let now = SystemClock.now();
-        if self.client.next_timeout().is_some_and(|due| due <= now) {
+        if self.client.is_due(now) {
             let output = self.client.timeout(now, &mut OsRng);
             self.counters.retransmitted += output.datagrams.len() as u64;
             self.process_output(output);
@@ -153,24 +152,24 @@ impl TestClient {
     }
 
     fn process_output(&mut self, output: Output) {
-        for Datagram { octets, .. } in output.datagrams {
-            let Some(header) = Header::peek(&octets) else { continue };
+        for datagram in output.datagrams {
+            let Some(header) = Header::peek(&datagram.octets) else { continue };
             if !header.spi_r.is_zero() {
                 self.gateway.get_or_insert(header.spi_r);
             }
             let may_wait = header.exchange != ExchangeType::IKE_SA_INIT;
             if let Some(held) = self.held.as_mut().filter(|_| may_wait) {
                 // Do not queue retransmissions of a held message.
-                if !held.contains(&octets) {
-                    held.push(octets);
+                if !held.contains(&datagram) {
+                    held.push(datagram);
                 }
                 continue;
             }
-            self.send(&octets);
+            self.send(&datagram);
         }
     }
 
-    fn send(&mut self, octets: &[u8]) {
+    fn send(&mut self, datagram: &Datagram) {
         let SendFaults { lost, duplicated } = self.faults;
         let drawn = self.rng.u32() % 100;
         let times = match drawn {
@@ -181,10 +180,9 @@ impl TestClient {
         self.counters.sent += times;
         self.counters.lost += u64::from(times == 0);
         self.counters.duplicated += u64::from(times == 2);
-        let datagram = [&NON_ESP_MARKER[..], octets].concat();
         for _ in 0..times {
             // If the send fails, the client's timer retransmits.
-            let _ = self.socket.send_to(&datagram, (SERVICE, PORT_NAT_T));
+            let _ = self.socket.send_to(&udp::encode(datagram), datagram.peer);
         }
     }
 }
