@@ -1,11 +1,14 @@
 //! Test fixture: a running one-node cluster with a fake datapath.
 
+#[path = "../../raft/tests/common/standalone.rs"]
+mod standalone;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft::state::{Command, Configure, NewMember};
 use raft::transport::TlsLinks;
-use raft::{Cluster, Opened, Options};
+use raft::{Cluster, Opened};
 use tokio::sync::watch;
 
 use crate::cluster::mesh;
@@ -37,14 +40,7 @@ pub(crate) async fn member_with(
     dir: &std::path::Path,
     rpc: Rpc,
 ) -> (NodeContext, Mailboxes, watch::Sender<bool>) {
-    let options = Options {
-        data_dir: dir.to_owned(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine: Default::default(),
-        timing: raft::timing::CI,
-        links: Arc::new(raft::transport::NoLinks),
-    };
+    let options = standalone::options(dir, raft::timing::CI);
     let me = NewMember {
         name: "edge-1".into(),
         address: "192.0.2.1:7400".into(),

@@ -3,6 +3,9 @@
 //!
 //! `cargo run --release -p raft --example commit_rate [BYTES [SECONDS [DIR]]]`
 
+#[path = "../tests/common/standalone.rs"]
+mod standalone;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,9 +13,7 @@ use std::time::{Duration, Instant};
 
 use ipsec::types::Millis;
 use raft::state::{Command, Configure, NewMember, supported_version};
-use raft::store::Engine;
-use raft::transport::NoLinks;
-use raft::{Cluster, Opened, Options, timing};
+use raft::{Cluster, Opened, timing};
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -38,14 +39,7 @@ async fn measure(
     bytes: usize,
     time: Duration,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let options = || Options {
-        data_dir: dir.to_owned(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine: Engine::default(),
-        timing: timing::LAN,
-        links: Arc::new(NoLinks),
-    };
+    let options = || standalone::options(dir, timing::LAN);
     let Opened::Uninitialized(uninitialized) = Cluster::open(options()).await? else {
         return Err("the directory already belongs to a cluster".into());
     };

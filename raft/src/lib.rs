@@ -22,6 +22,10 @@
 //! This crate depends on IPsec's records and types, but not on the protocol logic.
 #![forbid(unsafe_code)]
 
+// For `standalone`, which other crates also include.
+#[cfg(test)]
+extern crate self as raft;
+
 mod adapter;
 mod blocking;
 pub mod cluster;
@@ -37,6 +41,9 @@ pub mod metrics;
 pub mod pki;
 mod progress;
 mod proto;
+#[cfg(test)]
+#[path = "../tests/common/standalone.rs"]
+mod standalone;
 pub mod state;
 pub mod store;
 pub mod timing;

@@ -56,6 +56,6 @@ fn only_aliases_for_tests_enable_fault_injection() {
         assert_eq!(of(alias), [""; 0], "cargo {alias}");
     }
     for alias in ["verify", "netns", "mutate", "sim", "chaos"] {
-        assert_eq!(of(alias), ["mutants", "next-version", "tiny"], "cargo {alias}");
+        assert_eq!(of(alias), ["mutants", "next-version", "test-util", "tiny"], "cargo {alias}");
     }
 }

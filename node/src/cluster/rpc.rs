@@ -65,9 +65,11 @@ impl RpcTransport for TlsLinks {
 }
 
 /// The transport of a node without links: every peer is unreachable.
+#[cfg(test)]
 #[derive(Clone, Copy, Debug)]
 pub struct NoTransport;
 
+#[cfg(test)]
 impl RpcTransport for NoTransport {
     fn send(&self, to: NodeId, _: Vec<u8>, _: Duration) -> BoxFuture<'_, Result<Vec<u8>, LinkError>> {
         Box::pin(async move { Err(LinkError::Unreachable(format!("there is no link to node {to}"))) })

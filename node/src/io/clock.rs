@@ -3,8 +3,6 @@
 //! Leases and timers use `Clock::now`. It keeps counting while the machine is suspended (CLOCK_BOOTTIME), so a lease
 //! cannot outlast a suspend.
 
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ipsec::types::Millis;
@@ -45,11 +43,13 @@ pub fn thread_time() -> Duration {
 }
 
 /// A clock that tests advance manually. Clones share the same time.
+#[cfg(test)]
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock {
-    now: Rc<Cell<u64>>,
+    now: std::rc::Rc<std::cell::Cell<u64>>,
 }
 
+#[cfg(test)]
 impl ManualClock {
     /// The value of `utc` when `now` is zero: 2025-01-01.
     pub const UTC_START: u64 = 1_735_689_600_000;
@@ -59,6 +59,7 @@ impl ManualClock {
     }
 }
 
+#[cfg(test)]
 impl Clock for ManualClock {
     fn now(&self) -> Millis {
         Millis(self.now.get())

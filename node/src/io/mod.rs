@@ -13,6 +13,7 @@
 pub mod batch;
 pub mod clock;
 pub mod drops;
+#[cfg(any(test, feature = "test-util"))]
 pub mod fake;
 pub mod filter;
 pub mod icmp;

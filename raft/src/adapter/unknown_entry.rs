@@ -6,26 +6,16 @@ use crypto::Secret;
 use ipsec::types::Millis;
 
 use super::Proposal;
-use crate::cluster::{Cluster, Fatal, OpenError, Opened, Options};
+use crate::cluster::{Cluster, Fatal, OpenError, Opened};
 use crate::state::{NewMember, supported_version};
 use crate::store::StoreError;
-use crate::timing;
-use crate::transport::NoLinks;
+use crate::{standalone, timing};
 
 /// A command from a future version: field 1000, with length one.
 const UNKNOWN: [u8; 5] = [1, 0xc2, 0x3e, 1, 0];
 
 async fn open(dir: &std::path::Path) -> Result<Opened, OpenError> {
-    let links = Arc::new(NoLinks);
-    let options = Options {
-        data_dir: dir.to_owned(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine: Default::default(),
-        timing: timing::CI,
-        links,
-    };
-    Cluster::open(options).await
+    Cluster::open(standalone::options(dir, timing::CI)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

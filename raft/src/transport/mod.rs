@@ -290,13 +290,3 @@ pub enum Transferred {
     VoteChanged { expected: Vote, actual: Vote },
     NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
-
-/// `Links` without any connections, for a single-node cluster.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct NoLinks;
-
-impl Links for NoLinks {
-    fn link(&self, _: NodeId, _: &Peer, _: Lane) -> Option<Arc<dyn Link>> {
-        None
-    }
-}

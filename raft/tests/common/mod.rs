@@ -6,31 +6,19 @@ pub mod commits;
 pub mod model;
 pub mod mount;
 pub mod power;
+mod standalone;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
 use ipsec::types::Millis;
 use raft::state::{Command, NewMember, RotateCookieSecret};
 use raft::store::Engine;
-use raft::transport::{Links, NoLinks};
 use raft::{Cluster, OpenError, Opened, Options, timing};
 
 pub fn options(dir: &Path) -> Options {
-    options_with(dir, Arc::new(NoLinks))
-}
-
-pub fn options_with(dir: &Path, links: Arc<dyn Links>) -> Options {
-    let engine = Engine::default();
-    Options {
-        data_dir: dir.to_owned(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine,
-        timing: timing::CI,
-        links,
-    }
+    standalone::options(dir, timing::CI)
 }
 
 pub fn me(name: &str) -> NewMember {

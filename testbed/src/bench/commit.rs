@@ -4,19 +4,17 @@
 //! response. It is refused when applied, so the state does not grow and only the log is measured.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipsec::types::Millis;
 use raft::state::{Command, Configure, NewMember, supported_version};
-use raft::store::Engine;
-use raft::transport::NoLinks;
-use raft::{Cluster, Opened, Options, ProposeError, timing};
+use raft::{Cluster, Opened, ProposeError, timing};
 
 use super::Extent;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::net::world::TestEnv;
 use crate::support::outcome::{Context, Result, Stop};
+use crate::support::standalone;
 
 const PROPOSERS: [usize; 3] = [1, 16, 128];
 const COMMAND_BYTES: usize = 1_500;
@@ -94,14 +92,7 @@ async fn measure(dir: &Path, proposers: usize, time: Duration) -> Result<Measure
 }
 
 async fn init_cluster(dir: &Path) -> Result<Cluster> {
-    let options = Options {
-        data_dir: dir.to_owned(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine: Engine::default(),
-        timing: timing::LAN,
-        links: Arc::new(NoLinks),
-    };
+    let options = standalone::options(dir, timing::LAN);
     std::fs::create_dir_all(dir).context(dir.display())?;
     let Opened::Uninitialized(uninitialized) = Cluster::open(options).await.context("open the log")? else {
         return Err(Stop::from("a new directory already holds a member"));

@@ -1,11 +1,10 @@
 //! FreeRADIUS authorizes a user with restrictions that the gateway does not enforce.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft::state::{Command, Configure};
-use raft::{Cluster, Opened, Options};
+use raft::{Cluster, Opened};
 
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, settings};
@@ -21,6 +20,7 @@ use crate::net::world::radius::FreeRadius;
 use crate::net::world::{SERVER, TestEnv, eventually};
 use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
+use crate::support::standalone;
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -183,14 +183,7 @@ fn beside_release(env: &TestEnv) -> Result {
 
 /// Commits the current configuration of a stopped node again, with only the files that its text names.
 fn store_as_previous_release(node: &Pontoon) -> Result {
-    let options = Options {
-        data_dir: node.data_dir(),
-        storage_key_file: None,
-        mark_dir: None,
-        engine: Default::default(),
-        timing: raft::timing::CI,
-        links: Arc::new(raft::transport::NoLinks),
-    };
+    let options = standalone::options(&node.data_dir(), raft::timing::CI);
     let runtime = tokio::runtime::Runtime::new()?;
     let Opened::Member(cluster) = runtime.block_on(Cluster::open(options)).context("open the log")? else {
         return Err("the node is not a member".into());

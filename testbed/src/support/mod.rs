@@ -6,6 +6,8 @@ pub mod exec;
 pub mod keys;
 pub mod outcome;
 pub mod parallel;
+#[path = "../../../raft/tests/common/standalone.rs"]
+pub mod standalone;
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
