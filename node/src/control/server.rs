@@ -34,8 +34,6 @@ const CONNECTIONS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection whose reply cannot be written within this time is closed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum duration of one `wait`, `drain` or `leave` call.
-const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// Time that `config show` waits for confirmation by a majority.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -213,8 +211,7 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Join { address, token } => value(backend.join(address, token).await),
         Call::JoinProgress => value(backend.join_progress().await),
         Call::Leave { deadline_ms, accept_risk } => {
-            let within = Duration::from_millis(deadline_ms).min(WAIT_MAX);
-            value(backend.leave(within, accept_risk).await)
+            value(backend.leave(Duration::from_millis(deadline_ms), accept_risk).await)
         }
         Call::RemoveMember { node, accept_risk } => value(backend.remove_member(node, accept_risk).await),
         Call::ConfigShow { revision } => value(config_show(backend, revision).await),
@@ -230,8 +227,7 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Rekey { sa } => value(backend.rekey(sa).await),
         Call::Initiate { connection } => value(backend.initiate(connection).await),
         Call::Drain { node, deadline_ms } => {
-            let within = Duration::from_millis(deadline_ms).min(WAIT_MAX);
-            value(backend.drain(node, within).await)
+            value(backend.drain(node, Duration::from_millis(deadline_ms)).await)
         }
         Call::Undrain { node } => value(backend.undrain(node).await),
         Call::Upgrade => value(backend.upgrade().await),
@@ -336,7 +332,7 @@ async fn wait<B: Backend>(
     timeout_ms: u64,
 ) -> ControlResult<api::Waited> {
     let started = Instant::now();
-    match timeout(Duration::from_millis(timeout_ms).min(WAIT_MAX), backend.wait(condition)).await {
+    match timeout(Duration::from_millis(timeout_ms), backend.wait(condition)).await {
         Ok(result) => {
             result?;
             let waited_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);

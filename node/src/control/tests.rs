@@ -401,6 +401,8 @@ async fn segments_are_drained_and_moved() {
     let drain = |node: Option<&str>| Call::Drain { node: node.map(str::to_owned), deadline_ms: 1_500 };
     let late = daemon.call::<api::Drained>(drain(None)).await.unwrap_err();
     assert_eq!((late.exit, late.why.as_deref()), (Exit::TimedOut, Some("1500 ms are over")));
+    let long = daemon.call::<api::Drained>(Call::Drain { node: None, deadline_ms: u64::MAX }).await;
+    assert_eq!(long.unwrap_err().why, Some(format!("{} ms are over", u64::MAX)));
     let unknown = daemon.call::<api::Drained>(drain(Some("edge-9"))).await.unwrap_err();
     assert_eq!(unknown.exit, Exit::NotFound);
     let upgraded: api::Upgraded = daemon.call(Call::Upgrade).await.unwrap();
@@ -489,7 +491,7 @@ async fn wait_returns_on_condition_or_timeout() {
     assert_eq!((error.exit, error.why.as_deref()), (Exit::TimedOut, Some("no leader")));
     // The daemon does not reply at all.
     let slow = daemon.with_client(|mut client| {
-        let call = Call::Wait { condition: api::Condition::Drained, timeout_ms: 60_000 };
+        let call = Call::Wait { condition: api::Condition::Drained, timeout_ms: u64::MAX };
         client.call::<api::Waited>(call, Duration::from_millis(50))
     });
     assert_eq!(slow.await.unwrap_err().exit, Exit::TimedOut);
