@@ -33,7 +33,9 @@ pub fn is_swanctl(text: &str) -> bool {
                 && name.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'));
             named && rest.trim().is_empty()
         });
-        section || line.strip_prefix("include").is_some_and(|rest| rest.starts_with([' ', '\t']))
+        // `include = ...` is a TOML key.
+        let pattern = line.strip_prefix("include").filter(|rest| rest.starts_with([' ', '\t']));
+        section || pattern.is_some_and(|pattern| !pattern.trim_start().starts_with('='))
     };
     lines().any(opens) && !lines().any(|line| line.starts_with('['))
 }

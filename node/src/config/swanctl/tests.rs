@@ -93,6 +93,7 @@ fn swanctl_format_is_detected() {
         ("# as Debian ships it\ninclude conf.d/*.conf\n", true),
         ("version = 1\n[connections.a]\nlocal = { id = \"gw\" }\n", false),
         ("x = { a = 1 }", false),
+        ("version = 1\ninclude = \"conf.d/*.toml\"\n", false),
         ("", false),
     ] {
         assert_eq!(is_swanctl(text), is, "{text}");
