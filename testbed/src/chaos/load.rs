@@ -37,7 +37,9 @@ const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Exit codes of `pontoon` for success and for a refusal (docs/commands.md).
 const DONE: Option<i32> = Some(0);
 const REFUSED: Option<i32> = Some(1);
-const CONFLICTS: [&str; 2] = ["revision is ", "the configuration has changed to revision"];
+/// The refusals of `--if-revision`: by the control server, by the daemon and by the state machine.
+const CONFLICTS: [&str; 3] =
+    ["the current revision is ", "the active revision is ", "the configuration has changed to revision"];
 
 /// An exchange that a client initiated.
 #[derive(Clone, Debug)]

@@ -76,7 +76,7 @@ fn expect_refused(node: &Pontoon, at: Edge, token: &str, why: &str) -> Result {
         output.stderr
     );
     ensure!(output.stderr.contains(why), "the command's output lacks \"{why}\": {}", output.stderr);
-    expect_logged(node, "join the cluster", why)
+    expect_logged(node, "cannot join the cluster", why)
 }
 
 fn expect_logged(node: &Pontoon, what: &str, why: &str) -> Result {
