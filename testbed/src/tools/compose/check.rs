@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::json;
 
 use super::{Compose, EDGES, PROJECT, TIMEOUT, docker};
 use crate::ensure;
@@ -31,6 +31,8 @@ pub fn check() -> Result {
 fn steps(compose: &Compose) -> Result {
     compose.up()?;
     check_only_process(compose)?;
+    let version = compose.json("version")?;
+    ensure!(version["faults"] == json!([]), "the image does not have the production binary: {version}");
     let before = spis(compose)?;
     println!("   undisturbed: {}", compose.download()?.trim());
     let (owner, output) = std::thread::scope(|scope| -> Result<(String, String)> {
@@ -99,8 +101,7 @@ fn owner_of(compose: &Compose) -> Result<String> {
 }
 
 fn id_of(compose: &Compose, edge: &str) -> Result<u64> {
-    let text = compose.pontoon(&["-o", "json", "members"])?;
-    let document: Value = serde_json::from_str(&text).context(&text)?;
+    let document = compose.json("members")?;
     let members = document["members"].as_array().context("no list of members")?;
     let member = members.iter().find(|member| member["name"] == edge).context(format!("no member {edge}"))?;
     member["id"].as_u64().context("id")

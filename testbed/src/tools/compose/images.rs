@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::docker;
-use crate::net::world::{pontoon, sandbox};
+use crate::net::world::sandbox;
 use crate::support::outcome::{Context, Result};
 use crate::support::{cargo, exec, root};
 use crate::tools::package;
@@ -42,8 +42,8 @@ pub fn make() -> Result {
         std::fs::copy(&path, scripts.join(name)).context(path.display())?;
     }
     let program = context.path().join("pontoon");
-    // `cargo verify --full` checks the containers with its own test build, which saves a release build.
-    let built = if cargo::FAULTS { pontoon::program()? } else { package::release_program()? };
+    // `cargo verify --full`, which has fault injection itself, saves the minutes of a release build.
+    let built = package::program(if cargo::FAULTS { "demo" } else { "release" })?;
     std::fs::copy(built, &program).context("the program")?;
     exec::run(Command::new("strip").arg(&program))?;
     let dockerfile = scripts.join("Dockerfile");

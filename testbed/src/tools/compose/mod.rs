@@ -100,11 +100,15 @@ impl Compose {
 
     /// Returns the only tunnel, as a running gateway reports it.
     fn sa(&self) -> Result<Value> {
-        let text = self.pontoon(&["-o", "json", "sas"])?;
-        let document: Value = serde_json::from_str(&text).context(&text)?;
+        let document = self.json("sas")?;
         let sas = document["sas"].as_array().context("no list of SAs")?;
-        ensure!(sas.len() == 1, "{} tunnels: {text}", sas.len());
+        ensure!(sas.len() == 1, "{} tunnels: {document}", sas.len());
         Ok(sas[0].clone())
+    }
+
+    fn json(&self, command: &str) -> Result<Value> {
+        let text = self.pontoon(&["-o", "json", command])?;
+        serde_json::from_str(&text).context(&text)
     }
 
     /// Runs a pontoon command in the first running gateway.
