@@ -4,11 +4,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use super::Scenario;
-use super::systemd_service::boot;
+use super::systemd_service::{boot, configure_and_connect};
 use crate::ensure;
-use crate::fixtures::single_node::ALICE;
-use crate::net::charon::{Charon, Connection, Settings};
-use crate::net::world::{INNER_DEVICE, SERVER, TestEnv, World, eventually};
+use crate::net::world::{INNER_DEVICE, TestEnv, World, eventually};
 use crate::support::outcome::{Context, Result};
 
 pub(super) const LIST: &[Scenario] = &[Scenario {
@@ -24,7 +22,7 @@ const FAILED_STARTS: u32 = 6;
 
 fn late_address(env: &TestEnv) -> Result {
     let world = World::new(env)?;
-    let systemd = boot(&world, LATE)?;
+    let systemd = boot(env, &world, LATE)?;
     systemd.run(&["systemctl", "start", "--no-block", "pontoon"])?;
     eventually(Duration::from_secs(40), || {
         let restarts: u32 = systemd.property("NRestarts")?.parse().context("NRestarts")?;
@@ -36,13 +34,7 @@ fn late_address(env: &TestEnv) -> Result {
 
     world.gateway.address(INNER_DEVICE, &format!("{LATE}/24"))?;
     systemd.wait_for("ActiveState", "active")?;
-    systemd.run(&["pontoon", "init", "--name", "test"])?;
-    systemd.run(&["pontoon", "config", "apply", "/etc/pontoon/gateway.toml"])?;
-    systemd.run(&["pontoon", "wait", "--for", "ready", "--timeout", "30s"])?;
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE))?;
-    client.initiate(ALICE)?;
-    world.ping(SERVER.into(), 3)?;
+    let _client = configure_and_connect(&world, &systemd)?;
 
     systemd.run(&["touch", "/run/pontoon/kept"])?;
     for verb in ["restart", "stop"] {

@@ -1,4 +1,4 @@
-//! The daemon as a service: its notifications (`Type=notify`, `WatchdogSec=`), read from a test socket, and the shipped
+//! The daemon as a service: its notifications (`Type=notify`, `WatchdogSec=`), read from a test socket, and the packaged
 //! unit file with its hardening under real systemd.
 
 use std::net::Ipv4Addr;
@@ -10,7 +10,7 @@ use crate::ensure;
 use crate::fixtures::single_node::{ALICE, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::world::pontoon::{PSK, Pontoon};
-use crate::net::world::systemd::Systemd;
+use crate::net::world::systemd::{Systemd, UNIT, unpack};
 use crate::net::world::{
     INNER_DEVICE, INSIDE, INSIDE6, NODE, OUTER_DEVICE, SERVER, SERVICE, TestEnv, World, pontoon,
 };
@@ -62,17 +62,14 @@ fn service(env: &TestEnv) -> Result {
 
 fn systemd(env: &TestEnv) -> Result {
     let world = World::new(env)?;
-    let systemd = boot(&world, NODE)?;
+    let systemd = boot(env, &world, NODE)?;
+    let loaded = systemd.run(&["realpath", &systemd.property("FragmentPath")?])?;
+    ensure!(loaded.trim() == UNIT, "systemd loaded the unit from {loaded}");
+    let rp_filter = systemd.run(&["cat", "/proc/sys/net/ipv4/conf/default/rp_filter"])?;
+    ensure!(rp_filter.trim() == "2", "the package's sysctl file was not applied");
     // Returns once the daemon has sent READY=1.
     systemd.run(&["systemctl", "start", "pontoon"])?;
-    systemd.run(&["pontoon", "init", "--name", "test"])?;
-    systemd.run(&["pontoon", "config", "apply", "/etc/pontoon/gateway.toml"])?;
-    systemd.run(&["pontoon", "wait", "--for", "ready", "--timeout", "30s"])?;
-
-    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
-    client.load(&Connection::client(ALICE))?;
-    client.initiate(ALICE)?;
-    world.ping(SERVER.into(), 3)?;
+    let client = configure_and_connect(&world, &systemd)?;
     let before = client.only_sa(ALICE)?;
 
     systemd.run(&["systemctl", "kill", "--signal", "STOP", "--kill-who", "main", "pontoon"])?;
@@ -91,7 +88,7 @@ fn systemd(env: &TestEnv) -> Result {
 }
 
 /// Boots systemd on the gateway machine, with the files of a node whose cluster address is `advertise`.
-pub(super) fn boot(world: &World, advertise: Ipv4Addr) -> Result<Systemd> {
+pub(super) fn boot(env: &TestEnv, world: &World, advertise: Ipv4Addr) -> Result<Systemd> {
     let files = world.path("etc");
     std::fs::create_dir_all(&files).context(files.display())?;
     // The directories, socket and user come from the unit file.
@@ -111,7 +108,24 @@ address = ["{INSIDE}/24", "{INSIDE6}/64"]
     for (name, text) in texts {
         std::fs::write(files.join(name), text).context(name)?;
     }
-    Systemd::boot(&world.gateway, &files, &world.path("systemd"))
+    let package = world.path("package");
+    match unpack(&package)? {
+        Some(deb) => env.note(format_args!("installed from {}", deb.display())),
+        None => env.note("installed from the checkout: `cargo package-deb` has not built a current package"),
+    }
+    Systemd::boot(&world.gateway, &files, &package, &world.path("systemd"))
+}
+
+/// Creates a cluster on the running daemon, and returns a client whose tunnel carries traffic.
+pub(super) fn configure_and_connect(world: &World, systemd: &Systemd) -> Result<Charon> {
+    systemd.run(&["pontoon", "init", "--name", "test"])?;
+    systemd.run(&["pontoon", "config", "apply", "/etc/pontoon/gateway.toml"])?;
+    systemd.run(&["pontoon", "wait", "--for", "ready", "--timeout", "30s"])?;
+    let client = Charon::start(&world.client, &world.path("client"), &Settings::default())?;
+    client.load(&Connection::client(ALICE))?;
+    client.initiate(ALICE)?;
+    world.ping(SERVER.into(), 3)?;
+    Ok(client)
 }
 
 fn receive_notification(manager: &UnixDatagram) -> Result<String> {

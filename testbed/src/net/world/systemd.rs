@@ -1,32 +1,36 @@
-//! Runs the real systemd as PID 1 of a small container that has only the shipped unit file.
+//! Runs the real systemd as PID 1 of a small container in which the Debian package's files are installed.
 //!
 //! The container has its own namespaces, except for the network, which is the testbed's. All file system writes go to
 //! memory.
 
-use std::path::Path;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use super::netns::Netns;
 use super::{eventually, pontoon};
 use crate::ensure;
-use crate::support::exec;
 use crate::support::exec::Daemon;
 use crate::support::outcome::{Context, Result, Stop};
+use crate::support::{exec, root};
 
 const PROGRAM: &str = "/lib/systemd/systemd";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The boot script. Its arguments are the configuration directory, the program and the unit file. It hides all host
-/// units, since booting would start them and clean `/tmp`. A cgroup namespace isolates the hierarchies of both cgroup
-/// versions.
+/// The paths in the package (docs/install.md).
+pub const UNIT: &str = "/usr/lib/systemd/system/pontoon.service";
+const SYSCTL_FILE: &str = "/usr/lib/sysctl.d/60-pontoon.conf";
+
+/// The boot script. Its arguments are the configuration directory and the unpacked package. It hides all host units,
+/// since booting would start them and clean `/tmp`. A cgroup namespace isolates the hierarchies of both cgroup versions.
 const BOOT: &str = r#"
 set -eu
-files=$1 program=$2 unit=$3
+files=$1 package=$2
 mount -t tmpfs tmpfs /run
-for folder in etc usr/bin var/lib; do
-    mkdir -p /run/bed/$folder/upper /run/bed/$folder/work
-    mount -t overlay -o lowerdir=/$folder,upperdir=/run/bed/$folder/upper,workdir=/run/bed/$folder/work overlay /$folder
+for folder in etc usr var/lib; do
+    mkdir -p /run/testbed/$folder/upper /run/testbed/$folder/work
+    mount -t overlay -o lowerdir=/$folder,upperdir=/run/testbed/$folder/upper,workdir=/run/testbed/$folder/work overlay /$folder
 done
 if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
     mount -t cgroup2 cgroup2 /sys/fs/cgroup
@@ -35,21 +39,18 @@ else
     mkdir /sys/fs/cgroup/systemd
     mount -t cgroup -o none,name=systemd cgroup /sys/fs/cgroup/systemd
 fi
-touch /usr/bin/pontoon
-mount --bind "$program" /usr/bin/pontoon
 mkdir -p /etc/pontoon
 cp "$files"/* /etc/pontoon/
 rm -rf /etc/systemd/system
-cp "$unit" /run/bed/pontoon.service
 mount -t tmpfs tmpfs /lib/systemd/system
-cp /run/bed/pontoon.service /lib/systemd/system/
-for target in bed sysinit basic shutdown umount network-online multi-user; do
+cp -RL --remove-destination "$package"/usr/. /usr/
+for target in testbed sysinit basic shutdown umount network-online multi-user; do
     printf '[Unit]\nDefaultDependencies=no\n' > /lib/systemd/system/$target.target
 done
 mount -t tmpfs tmpfs /tmp
 mount -t tmpfs tmpfs /var/tmp
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin container=testbed \
-    systemd_program --system --unit=bed.target --log-target=console --default-standard-output=inherit
+    systemd_program --system --unit=testbed.target --log-target=console --default-standard-output=inherit
 "#;
 
 #[derive(Debug)]
@@ -61,12 +62,11 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Boots the container, with the contents of `files` in `/etc/pontoon`.
-    pub fn boot(network: &Netns, files: &Path, log: &Path) -> Result<Systemd> {
+    /// Boots the container, with the contents of `files` in `/etc/pontoon` and the result of [`unpack`] installed.
+    pub fn boot(network: &Netns, files: &Path, package: &Path, log: &Path) -> Result<Systemd> {
         if !Path::new(PROGRAM).is_file() {
             return Err(Stop::Skipped("systemd is not installed".into()));
         }
-        let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/dist/pontoon.service");
         let mut command = network.command("unshare");
         command.args([
             "--fork",
@@ -79,7 +79,7 @@ impl Systemd {
             "--mount-proc",
         ]);
         command.args(["sh", "-c", &BOOT.replace("systemd_program", PROGRAM), "boot"]);
-        command.arg(files).arg(pontoon::program()?).arg(unit);
+        command.arg(files).arg(package);
         let mut daemon = Daemon::start(&mut command, log)?;
         let init_pid = eventually(TIMEOUT, || {
             daemon.still_running()?;
@@ -90,7 +90,14 @@ impl Systemd {
             init_pid.parse::<u32>().context("a process id")
         })?;
         let systemd = Systemd { daemon, init_pid };
-        eventually(TIMEOUT, || systemd.run(&["systemctl", "is-active", "bed.target"]))?;
+        eventually(TIMEOUT, || systemd.run(&["systemctl", "is-active", "testbed.target"]))?;
+        // The limits under net.core apply to the whole host, so they stay as they are.
+        systemd.run(&[
+            "/lib/systemd/systemd-sysctl",
+            "--prefix=/net/ipv4",
+            "--prefix=/net/ipv6",
+            SYSCTL_FILE,
+        ])?;
         Ok(systemd)
     }
 
@@ -120,4 +127,35 @@ impl Systemd {
             Ok(())
         })
     }
+}
+
+/// Unpacks the Debian package into `dir` and returns its path, if one was built after the last change to the sources.
+/// Otherwise links the test build, the unit and the sysctl file there, at the package's paths.
+pub fn unpack(dir: &Path) -> Result<Option<PathBuf>> {
+    let program = pontoon::program()?;
+    for entry in std::fs::read_dir(program.with_file_name("../debian")).into_iter().flatten() {
+        let deb = entry?.path();
+        if deb.extension().is_some_and(|extension| extension == "deb") && is_current(&deb)? {
+            exec::run(Command::new("dpkg-deb").arg("--extract").arg(&deb).arg(dir))?;
+            return Ok(Some(deb));
+        }
+    }
+    let dist = root().join("node/dist");
+    for (source, path) in [
+        (program, "/usr/bin/pontoon"),
+        (dist.join("pontoon.service"), UNIT),
+        (dist.join("pontoon-sysctl.conf"), SYSCTL_FILE),
+    ] {
+        let link = dir.join(&path[1..]);
+        std::fs::create_dir_all(link.parent().unwrap_or(dir))
+            .and_then(|()| symlink(source, &link))
+            .context(path)?;
+    }
+    Ok(None)
+}
+
+fn is_current(deb: &Path) -> Result<bool> {
+    let mut newer = Command::new("find");
+    newer.args(["Cargo.lock", "crypto", "ipsec", "raft", "node", "-type", "f", "-newer"]).arg(deb);
+    Ok(exec::run(newer.current_dir(root()))?.is_empty())
 }
