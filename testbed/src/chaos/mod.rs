@@ -269,7 +269,8 @@ fn prepare_round(
     })
 }
 
-fn wait_all_alive(probes: &[EchoProbe], since: Instant, timeout: Duration) -> Result {
+/// Waits until every tunnel has carried several probes since `since`.
+pub(crate) fn wait_all_alive(probes: &[EchoProbe], since: Instant, timeout: Duration) -> Result {
     for (number, probe) in probes.iter().enumerate() {
         probe.wait_for(since, ALIVE_REPLIES, timeout).context(format!("tunnel {number}"))?;
     }

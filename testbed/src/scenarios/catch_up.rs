@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::Scenario;
 use super::spare_voters::{follower, health_text, member_row, padded_gateway, wait_spare};
+use super::steps::expect_exit;
 use crate::ensure;
 use crate::fixtures::single_node::Gateway;
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
@@ -45,8 +46,7 @@ fn slow_snapshot(env: &TestEnv) -> Result {
     let address = first.advertised();
     let args = ["join", &address, "--token", token.trim()];
     let started = Instant::now();
-    let impatient = cluster.node(joiner).cli(&[&args[..], &["--deadline", "1s"]].concat())?;
-    ensure!(impatient.code == Some(7), "a join past its deadline exits with {:?}", impatient.code);
+    expect_exit(cluster.node(joiner), &[&args[..], &["--deadline", "1s"]].concat(), 7, "")?;
     let mut join = cluster.node(joiner).spawn_cli(&args)?;
     // Reported last, so that a transfer that never ends is not taken for a missing report.
     let shown = eventually(TIMEOUT / 3, || shows_progress(&cluster, first, joiner));

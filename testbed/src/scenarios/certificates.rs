@@ -2,8 +2,9 @@
 //! certificate on the other, and certificates that must be rejected.
 
 use super::Scenario;
+use super::steps::{certified_gateway, expect_login_refused};
 use crate::ensure;
-use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
+use crate::fixtures::single_node::{ALICE, Connected};
 use crate::net::charon::{Connection, Settings, Signatures};
 use crate::net::world::TestEnv;
 use crate::support::ca::{Ca, Issued, Key};
@@ -32,22 +33,16 @@ fn small_fragments() -> Settings {
     Settings { fragment_size: 576, ..Settings::default() }
 }
 
-fn gateway(env: &TestEnv, root: &Ca, key: Key) -> Result<Gateway> {
-    let own = root.issue("gateway", &["gw"], key);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?;
-    Ok(Gateway { certified: Some(certified), ..Gateway::default() })
-}
-
 fn keys(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let middle = root.intermediate("clients", |_| {});
-    let first = gateway(env, &root, Key::Rsa)?;
+    let first = certified_gateway(env, &root, Key::Rsa)?;
     let connected = Connected::loaded(env, &first, &small_fragments(), |connection| connection)?;
     for (ours, clients) in
         [(Key::Rsa, Key::P256), (Key::P256, Key::P384), (Key::P384, Key::Ed25519), (Key::Ed25519, Key::Rsa)]
     {
         let what = format!("gateway key {ours:?}, client key {clients:?}");
-        let gateway = gateway(env, &root, ours)?;
+        let gateway = certified_gateway(env, &root, ours)?;
         let mut own = middle.issue("alice", &[ALICE], clients);
         own.certificate.push_str(&middle.certificate);
         connected.node.apply(&gateway.toml())?;
@@ -69,7 +64,8 @@ fn signatures(env: &TestEnv) -> Result {
         (Signatures::Classic, Key::P384, "ECDSA-384 signature", "ECDSA-384 signature"),
         (Signatures::Pss, Key::Rsa, "RSA_EMSA_PSS", "RSA_EMSA_PKCS1"),
     ] {
-        let (gateway, settings) = (gateway(env, &root, key)?, Settings { signatures, ..small_fragments() });
+        let (gateway, settings) =
+            (certified_gateway(env, &root, key)?, Settings { signatures, ..small_fragments() });
         let own = root.issue("alice", &[ALICE], key);
         let connected = Connected::loaded(env, &gateway, &settings, |it| it.with_certificate(&own, &root))?;
         connect(&connected).context(clients)?;
@@ -85,7 +81,7 @@ fn signatures(env: &TestEnv) -> Result {
 fn mixed_authentication(env: &TestEnv, root: &Ca, connected: &Connected) -> Result {
     let alice = root.issue("alice", &[ALICE], Key::P256);
     for clients in [false, true] {
-        let mut gateway = gateway(env, root, Key::Rsa)?;
+        let mut gateway = certified_gateway(env, root, Key::Rsa)?;
         let mut connection = Connection::client(ALICE).with_certificate(&alice, root);
         if let Some(certified) = &mut gateway.certified {
             (certified.gateway, certified.clients) = (!clients, clients);
@@ -101,37 +97,36 @@ fn mixed_authentication(env: &TestEnv, root: &Ca, connected: &Connected) -> Resu
     Ok(())
 }
 
-fn connect(connected: &Connected) -> Result {
+/// Connects alice, pings the server and disconnects.
+pub(super) fn connect(connected: &Connected) -> Result {
     connected.client.initiate(ALICE)?;
     connected.ping()?;
     connected.client.terminate(ALICE)
 }
 
-fn invalid_certificates(env: &TestEnv) -> Result {
-    let (root, other) = (Ca::root("test"), Ca::root("test"));
-    let gateway = gateway(env, &root, Key::P256)?;
-    let connected = Connected::loaded(env, &gateway, &small_fragments(), |connection| connection)?;
+/// Returns certificates that a gateway that trusts only `root` must not accept from alice, each with the reason.
+pub(super) fn unacceptable(root: &Ca, other: &Ca) -> [(&'static str, Issued); 3] {
     let expired = root.issue_with("alice", &[ALICE], Key::P256, |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
-    let refused: [(&str, Issued); 3] = [
+    [
         ("issued by another CA", other.issue("alice", &[ALICE], Key::P256)),
         ("expired", expired),
         ("issued to another identity", root.issue("bob", &["bob"], Key::P256)),
-    ];
-    for (what, own) in refused {
-        let mark = connected.client.log_length();
+    ]
+}
+
+fn invalid_certificates(env: &TestEnv) -> Result {
+    let (root, other) = (Ca::root("test"), Ca::root("test"));
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let connected = Connected::loaded(env, &gateway, &small_fragments(), |connection| connection)?;
+    for (what, own) in unacceptable(&root, &other) {
         let mut connection = Connection::client(ALICE).with_certificate(&own, &root);
         // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         connection.local_id = format!("fqdn:{ALICE}");
         connected.client.load(&connection)?;
-        ensure!(connected.client.initiate(ALICE).is_err(), "{what}: the client was admitted");
-        let log = connected.client.log_since(mark);
-        ensure!(
-            log.contains("received AUTHENTICATION_FAILED"),
-            "{what}: the client was not notified:\n{log}"
-        );
-        ensure!(connected.node.sas()?.is_empty(), "{what}: the gateway has an SA");
+        expect_login_refused(&connected.client, &connected.node, "received AUTHENTICATION_FAILED")
+            .context(what)?;
     }
     let own = root.issue("alice", &[ALICE], Key::P256);
     connected.client.load(&Connection::client(ALICE).with_certificate(&own, &root))?;

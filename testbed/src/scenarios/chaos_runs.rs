@@ -86,6 +86,6 @@ fn restored(env: &TestEnv) -> Result {
     chaos::run(env, &Plan { nodes: 3, seed: 6, faults, load: Load::Steady })
 }
 
-fn run(env: &TestEnv, seed: u64, strikes: &[Nemesis], load: Load) -> Result {
-    chaos::run(env, &Plan { nodes: NODES, seed, faults: strikes.to_vec(), load })
+fn run(env: &TestEnv, seed: u64, faults: &[Nemesis], load: Load) -> Result {
+    chaos::run(env, &Plan { nodes: NODES, seed, faults: faults.to_vec(), load })
 }

@@ -22,10 +22,11 @@ use std::fmt;
 use std::time::Duration;
 
 use super::Scenario;
+use super::steps::certified_gateway;
 use crate::checkers::i4_survives;
 use crate::ensure;
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck, of_client, views};
-use crate::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
+use crate::fixtures::single_node::{ALICE, Gateway};
 use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::world::capture::SnapLen;
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
@@ -123,11 +124,9 @@ fn connect(env: &TestEnv) -> Result {
 /// none.
 fn connect_certificate(env: &TestEnv) -> Result {
     let root = Ca::root("test");
-    let own = root.issue("gateway", &["gw"], Key::P256);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, &root)?;
     let alice = root.issue("alice", &[ALICE], Key::P256);
     let client = Connection::client(ALICE).with_certificate(&alice, &root);
-    let gateway = Gateway { dpd: LONG.gateway, certified: Some(certified), ..Gateway::default() };
+    let gateway = Gateway { dpd: LONG.gateway, ..certified_gateway(env, &root, Key::P256)? };
     run_steps(env, 3, gateway, client, &[(Exchange::Auth, ALL_POINTS)])
 }
 

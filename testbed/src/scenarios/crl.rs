@@ -4,9 +4,10 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::Scenario;
+use super::steps::{certified_gateway, restart_and_rebalance};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
-use crate::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
+use crate::fixtures::single_node::ALICE;
 use crate::net::charon::{Connection, Settings};
 use crate::net::world::cluster::ClusterSpec;
 use crate::net::world::http::Server;
@@ -47,9 +48,7 @@ impl CrlPublisher {
 
 fn revoked(env: &TestEnv) -> Result {
     let root = Ca::root("test");
-    let own = root.issue("gateway", &["gw"], Key::P256);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, &root)?;
-    let gateway = Gateway { certified: Some(certified), ..Gateway::default() };
+    let gateway = certified_gateway(env, &root, Key::P256)?;
     let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway, &Settings::default())?;
     let (alice, bob) = (root.issue_numbered(ALICE, &[ALICE], 7), root.issue_numbered(BOB, &[BOB], 8));
     for (name, own) in [(ALICE, &alice), (BOB, &bob)] {
@@ -94,9 +93,7 @@ fn revoked(env: &TestEnv) -> Result {
 
     // With the distribution point down, the restarted node enforces its stored CRL.
     drop(publisher);
-    bridge.cluster.restart(owner)?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
+    restart_and_rebalance(&mut bridge.cluster, owner)?;
     expect_rejected(&bridge)
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::Scenario;
 use super::failover_replay::{esp_of_client, replay_all};
+use super::steps::restart_and_rebalance;
 use crate::checkers::i5_stays_deleted::{self, Deleted};
 use crate::checkers::i7_once;
 use crate::ensure;
@@ -53,9 +54,7 @@ fn deleted(env: &TestEnv) -> Result {
         bridge.cluster.kill(edge)?;
         bridge.cluster.wait_settled()?;
         replay_all(&bridge, packets.clone())?;
-        bridge.cluster.restart(edge)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_balanced()?;
+        restart_and_rebalance(&mut bridge.cluster, edge)?;
     }
     std::thread::sleep(Duration::from_millis(300));
     bridge.ping()?;

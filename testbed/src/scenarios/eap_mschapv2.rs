@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::Scenario;
 use super::crash_per_exchange::node_of_new_client;
+use super::steps::{expect_login_refused, restart_and_rebalance};
+use super::{Scenario, certificates};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
@@ -53,26 +54,19 @@ fn passwords(env: &TestEnv) -> Result {
     let root = Ca::root("test");
     let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
     let user = |name: &str, password: &str| Connection::client(ALICE).with_password(name, password, &root);
-    let connect = |connection: &Connection| -> Result {
-        connected.client.load(connection)?;
-        connected.client.initiate(ALICE)?;
-        connected.ping()?;
-        connected.client.terminate(ALICE)
-    };
-    connect(&user(ALICE, PASSWORD))?;
+    let connect =
+        |connection| connected.client.load(&connection).and_then(|()| certificates::connect(&connected));
+    connect(user(ALICE, PASSWORD))?;
     for (what, name, password) in
         [("a wrong password", ALICE, "wonderland"), ("an unknown user", "mallory", PASSWORD)]
     {
-        let mark = connected.client.log_length();
         connected.client.load(&user(name, password))?;
-        ensure!(connected.client.initiate(ALICE).is_err(), "{what}: the client was admitted");
-        let log = connected.client.log_since(mark);
-        ensure!(log.contains("ERROR_AUTHENTICATION_FAILURE"), "{what}: the client was not notified:\n{log}");
-        ensure!(connected.node.sas()?.is_empty(), "{what}: the gateway has an SA");
+        expect_login_refused(&connected.client, &connected.node, "ERROR_AUTHENTICATION_FAILURE")
+            .context(what)?;
     }
     // Windows sends its address in IDi, and the user name only in EAP.
     let windows = Connection { local_id: CLIENT.to_string(), ..user("WONDER\\Alice", PASSWORD) };
-    connect(&windows).context("with a Windows-style identity")
+    connect(windows).context("with a Windows-style identity")
 }
 
 /// Lets the first few of the client's five messages through, then drops the rest until the responding node is killed.
@@ -110,7 +104,5 @@ pub(super) fn kill_after(bridge: &mut ClusterFixture, answered: u32) -> Result {
     ensure!(initiations == 1, "the client initiated {initiations} times");
     bridge.ping()?;
     bridge.client.terminate(ALICE)?;
-    bridge.cluster.restart(victim)?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()
+    restart_and_rebalance(&mut bridge.cluster, victim)
 }

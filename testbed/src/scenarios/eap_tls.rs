@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use super::Scenario;
+use super::certificates::unacceptable;
 use super::eap_mschapv2::{kill_after, settings};
+use super::steps::expect_login_refused;
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
@@ -79,21 +81,12 @@ fn certificates(env: &TestEnv) -> Result {
 }
 
 fn check_invalid_certificates(bridge: &ClusterFixture, root: &Ca) -> Result {
-    let expired = root.issue_with("alice", &[ALICE], Key::P256, |params| {
-        params.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    });
-    let refused = [
-        ("issued by another CA", Ca::root("other").issue("alice", &[ALICE], Key::P256)),
-        ("expired", expired),
-        ("issued to another identity", root.issue("bob", &["bob"], Key::P256)),
-    ];
-    for (what, own) in refused {
+    for (what, own) in unacceptable(root, &Ca::root("other")) {
         // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         let impostor = Connection { local_id: format!("fqdn:{ALICE}"), ..client(&own, root) };
         bridge.client.clear_credentials()?;
         bridge.client.load(&impostor)?;
-        ensure!(bridge.client.initiate(ALICE).is_err(), "{what}: the client was admitted");
-        ensure!(bridge.cluster.any()?.sas()?.is_empty(), "{what}: the gateway has an SA");
+        expect_login_refused(&bridge.client, bridge.cluster.any()?, "").context(what)?;
     }
     Ok(())
 }
@@ -108,8 +101,7 @@ fn eap_only_authentication(env: &TestEnv) -> Result {
     // charon keeps every CA that it has loaded, so test the wrong one first.
     let other = Ca::root("other").certificate;
     connected.client.load(&Connection { ca: Some(other), ..alice.clone() })?;
-    ensure!(connected.client.initiate(ALICE).is_err(), "the client accepted an untrusted gateway");
-    ensure!(connected.node.sas()?.is_empty(), "the gateway has an SA");
+    expect_login_refused(&connected.client, &connected.node, "").context("an untrusted gateway")?;
 
     connected.client.load(&alice)?;
     connected.client.initiate(ALICE)?;

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rcgen::{CertificateParams, date_time_ymd};
 
 use super::Scenario;
+use super::steps::certified_gateway;
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
@@ -48,9 +49,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn certificates(env: &TestEnv) -> Result {
     let root = Ca::root("test");
-    let own = root.issue("gateway", &["gw"], Key::P256);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, &root)?;
-    let gateway = Gateway { certified: Some(certified), ..Gateway::default() };
+    let gateway = certified_gateway(env, &root, Key::P256)?;
     let alice = root.issue(ALICE, &[ALICE], Key::P256);
     let connected =
         Connected::loaded(env, &gateway, &Settings::default(), |it| it.with_certificate(&alice, &root))?;
@@ -79,8 +78,7 @@ fn certificates(env: &TestEnv) -> Result {
     let (http, body) = monitor.get("/readyz")?;
     ensure!(http == 200, "established tunnels still need the node, but /readyz answers {http}: {body}");
 
-    CertificateAuth::new(env.path("certificates"), &own, &root)?;
-    node.apply(&gateway.toml())?;
+    node.apply(&certified_gateway(env, &root, Key::P256)?.toml())?;
     for code in ["certificate-expired", "certificate-expiring", "ca-expired", "ca-expiring"] {
         monitor.wait_cleared(code)?;
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use ipsec::types::Segment;
 
 use super::Scenario;
+use super::steps::{expect_exit, restart_and_rebalance};
 use crate::checkers::{i1_no_repeats, i3_same_bytes};
 use crate::ensure;
 use crate::fixtures::SLACK_US;
@@ -224,11 +225,7 @@ fn trap(env: &TestEnv) -> Result {
         node.json(&["initiate", BRANCH])?["initiated"] == false,
         "an established tunnel was initiated again"
     );
-    ensure!(
-        node.cli(&["initiate", "nowhere"])?.code == Some(5),
-        "an unknown connection did not give exit code 5"
-    );
-    Ok(())
+    expect_exit(&node, &["initiate", "nowhere"], 5, "")
 }
 
 /// Returns settings with which strongSwan always initiates its own IKE SA, even if the peer has established one.
@@ -314,9 +311,7 @@ fn kill(env: &TestEnv) -> Result {
     let first = bridge.client.only_sa(BRANCH)?;
     let log = bridge.client.log();
     ensure!(log.matches("established between").count() == 1, "the gateway established more than one IKE SA");
-    bridge.cluster.restart(owner)?;
-    bridge.cluster.wait_ready()?;
-    bridge.cluster.wait_balanced()?;
+    restart_and_rebalance(&mut bridge.cluster, owner)?;
 
     let owner = bridge.cluster.owner_of(&first)?;
     bridge.cluster.kill(owner)?;

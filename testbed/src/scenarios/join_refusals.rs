@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft::join::JoinToken;
 
 use super::Scenario;
+use super::steps::{edges, expect_exit};
 use crate::ensure;
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::Pontoon;
@@ -23,9 +24,7 @@ const SHORT_TTL: &str = "1s";
 
 fn join_refusals(env: &TestEnv) -> Result {
     let mut cluster = Cluster::build(env, ClusterSpec { nodes: 4, ..ClusterSpec::default() })?;
-    let [first, second, third, other] = cluster.edges().collect::<Vec<_>>()[..] else {
-        return Err("four nodes".into());
-    };
+    let [first, second, third, other] = edges(&cluster)?;
     let token = |options: &[&str]| -> Result<String> {
         let words: Vec<&str> = ["token", "create"].iter().chain(options).copied().collect();
         Ok(cluster.node(first).cli_ok(&words)?.trim().to_owned())
@@ -34,10 +33,9 @@ fn join_refusals(env: &TestEnv) -> Result {
     cluster.node(other).cli_ok(&["init", "--name", "another"])?;
 
     let good = token(&[])?;
-    let used = good.clone();
     cluster.node(second).cli_ok(&["join", &first.advertised(), "--token", &good])?;
     let third_node = cluster.node(third);
-    expect_refused(third_node, first, &used, "used up")?;
+    expect_refused(third_node, first, &good, "used up")?;
     expect_refused(third_node, first, &forged(&token(&[])?)?, "is unknown to the cluster")?;
     let short = token(&["--ttl", SHORT_TTL])?;
     std::thread::sleep(Duration::from_millis(1_200));
@@ -67,15 +65,7 @@ fn join_refusals(env: &TestEnv) -> Result {
 
 /// Checks that the join fails, with `why` in the command's output and in the node's log.
 fn expect_refused(node: &Pontoon, at: Edge, token: &str, why: &str) -> Result {
-    let output = node.cli(&["join", &at.advertised(), "--token", token])?;
-    ensure!(
-        output.code == Some(1),
-        "joined or exited with {:?}: {}{}",
-        output.code,
-        output.stdout,
-        output.stderr
-    );
-    ensure!(output.stderr.contains(why), "the command's output lacks \"{why}\": {}", output.stderr);
+    expect_exit(node, &["join", &at.advertised(), "--token", token], 1, why)?;
     expect_logged(node, "cannot join the cluster", why)
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Scenario;
-use crate::ensure;
+use super::steps::{edges, expect_exit, restart_and_rebalance};
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::Gateway;
 use crate::fixtures::tunnels::Tunnels;
@@ -14,6 +14,7 @@ use crate::net::world::disk::{DiskFault, DiskFaultGuard};
 use crate::net::world::probe::{EchoProbe, ProbeCounts};
 use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
+use crate::{chaos, ensure};
 
 pub(super) const LIST: &[Scenario] = &[
     Scenario {
@@ -60,14 +61,13 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL_MANY: Duration =
     if cfg!(debug_assertions) { Duration::from_millis(100) } else { PROBE_INTERVAL };
 const TIMEOUT: Duration = Duration::from_secs(20);
-const ALIVE_REPLIES: usize = 10;
 /// A hung node is detected quickly, and RPCs to it time out after 2 s.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Slow enough that persisting a vote takes longer than a drained node needs to become idle.
 const SLOW_DISK: DiskFault = DiskFault::Slow(Duration::from_millis(150));
 /// Exit code of a command that is refused as unsafe (docs/commands.md).
-const DANGEROUS: Option<i32> = Some(6);
-const NOT_FOUND: Option<i32> = Some(5);
+const DANGEROUS: i32 = 6;
+const NOT_FOUND: i32 = 5;
 
 fn grow_and_shrink(env: &TestEnv) -> Result {
     let tunnels = env.choose(16, 100);
@@ -104,9 +104,7 @@ fn rolling_restart(env: &TestEnv) -> Result {
             stop_as_follower(cluster, edge)?;
             cluster.wait_settled()?;
             wait_all_alive(probes)?;
-            cluster.restart(edge)?;
-            cluster.wait_ready()?;
-            cluster.wait_balanced()?;
+            restart_and_rebalance(cluster, edge)?;
             wait_all_alive(probes)?;
         }
         Ok(())
@@ -203,20 +201,14 @@ pub(super) fn run_under_load(
 }
 
 pub(super) fn wait_all_alive(probes: &[EchoProbe]) -> Result {
-    let since = Instant::now();
-    for (number, probe) in probes.iter().enumerate() {
-        probe.wait_for(since, ALIVE_REPLIES, TIMEOUT).context(format!("tunnel {number}"))?;
-    }
-    Ok(())
+    chaos::wait_all_alive(probes, Instant::now(), TIMEOUT)
 }
 
 fn leave_again(env: &TestEnv) -> Result {
     let mut bridge = ClusterFixture::connected(env, ClusterSpec::default())?;
     let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;
     let cluster = &mut bridge.cluster;
-    let [first, second, third] = cluster.edges().collect::<Vec<_>>()[..] else {
-        return Err("three nodes".into());
-    };
+    let [first, second, third] = edges(cluster)?;
     let id_of = |cluster: &Cluster, edge: Edge| -> Result<u64> {
         cluster.digest(edge)?;
         let status = cluster.node(edge).json(&["status"])?;
@@ -231,15 +223,7 @@ fn leave_again(env: &TestEnv) -> Result {
     // With only two nodes up, neither may leave.
     cluster.kill(third)?;
     cluster.wait_settled()?;
-    let output = cluster.node(second).cli(&["leave"])?;
-    ensure!(
-        output.code == DANGEROUS,
-        "leave exited with {:?}: {}{}",
-        output.code,
-        output.stdout,
-        output.stderr
-    );
-    ensure!(output.stderr.contains("members remove edge-3"), "the error lacks the hint: {}", output.stderr);
+    expect_exit(cluster.node(second), &["leave"], DANGEROUS, "members remove edge-3")?;
     cluster.restart(third)?;
     cluster.wait_ready()?;
 
@@ -281,9 +265,7 @@ fn leave_again(env: &TestEnv) -> Result {
 fn repeated_commands(env: &TestEnv) -> Result {
     let shape = ClusterSpec { nodes: 4, members: Some(3), ..ClusterSpec::relaxed() };
     let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
-    let [first, second, third, new_node] = cluster.edges().collect::<Vec<_>>()[..] else {
-        return Err("four nodes".into());
-    };
+    let [first, second, third, new_node] = edges(&cluster)?;
     let voters = |cluster: &Cluster, wanted: u64| {
         eventually(TIMEOUT, || {
             let voters = &cluster.node(second).json(&["status"])?["quorum"]["voters"];
@@ -299,16 +281,6 @@ fn repeated_commands(env: &TestEnv) -> Result {
         }
         (0..2).try_for_each(|_| cluster.node(at).cli_ok(args).map(drop))
     };
-    let ends_with = |cluster: &Cluster, args: &[&str], code: Option<i32>, hint: &str| -> Result {
-        let output = cluster.node(second).cli(args)?;
-        ensure!(
-            output.code == code && output.stderr.contains(hint),
-            "{args:?}: {:?} {}",
-            output.code,
-            output.stderr
-        );
-        Ok(())
-    };
 
     let token = cluster.node(third).cli_ok(&["token", "create"])?;
     interrupt_and_repeat(&cluster, new_node, &["join", &second.advertised(), "--token", token.trim()])?;
@@ -321,18 +293,18 @@ fn repeated_commands(env: &TestEnv) -> Result {
     cluster.wait_balanced()?;
 
     let remove = ["members", "remove", "edge-4"];
-    ends_with(&cluster, &remove, DANGEROUS, "pontoon leave")?;
+    expect_exit(cluster.node(second), &remove, DANGEROUS, "pontoon leave")?;
     cluster.kill(new_node)?;
     cluster.wait_settled()?;
     cluster.node(second).cli_ok(&remove)?;
     // Same result as for a mistyped name: no record of a removed node is kept.
-    ends_with(&cluster, &remove, NOT_FOUND, "there is no node edge-4")?;
+    expect_exit(cluster.node(second), &remove, NOT_FOUND, "there is no node edge-4")?;
     voters(&cluster, 3)?;
 
     cluster.kill(third)?;
     cluster.wait_settled()?;
     let remove = ["members", "remove", "edge-1", "--accept-risk", "node-is-up"];
-    ends_with(&cluster, &remove, DANGEROUS, "restart the other voters")?;
+    expect_exit(cluster.node(second), &remove, DANGEROUS, "restart the other voters")?;
     voters(&cluster, 3)
 }
 

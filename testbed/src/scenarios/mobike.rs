@@ -10,6 +10,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use super::Scenario;
+use super::steps::restart_and_rebalance;
 use crate::ensure;
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::{ALICE, Connected, Gateway, MIB, server};
@@ -148,9 +149,7 @@ fn kill(env: &TestEnv) -> Result {
         // While it has a request outstanding, strongSwan retransmits from its previous address and does not move again.
         bridge.client.wait_for_log(mark, "CHILD_SA closed", TIMEOUT)?;
         bridge.cluster.heal()?;
-        bridge.cluster.restart(owner)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_balanced()?;
+        restart_and_rebalance(&mut bridge.cluster, owner)?;
     }
     drop(probe);
     expect_same_ike_sa(&bridge.client, &before)?;

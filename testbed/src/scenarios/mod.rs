@@ -50,6 +50,7 @@ mod rolling_upgrade;
 mod site_to_site;
 mod spare_voters;
 mod startup;
+mod steps;
 mod systemd_late_address;
 mod systemd_service;
 mod wire_checks;

@@ -8,6 +8,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use super::Scenario;
+use super::steps::restart_and_rebalance;
 use crate::ensure;
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::ALICE;
@@ -65,9 +66,7 @@ fn run_rebinding(env: &TestEnv, shape: ClusterSpec) -> Result {
         bridge.cluster.kill(owner)?;
         bridge.cluster.wait_settled()?;
         check_downlink(&sender, &receiver, 20).context(format!("the downlink to port {port}"))?;
-        bridge.cluster.restart(owner)?;
-        bridge.cluster.wait_ready()?;
-        bridge.cluster.wait_balanced()?;
+        restart_and_rebalance(&mut bridge.cluster, owner)?;
     }
     proof.finish(env, &bridge, Allowed::default()).map(drop)
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::Scenario;
 use super::initiator::{BRANCH, branch, echo, psk_config, start_branch, wait_established};
+use super::steps::restart_and_rebalance;
 use crate::ensure;
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::{ALICE, Connected, ESP, Gateway, IKE};
@@ -141,9 +142,7 @@ fn mlkem(env: &TestEnv) -> Result {
                 before.spi_i == after.spi_i && before.child()?.spi_in == after.child()?.spi_in,
                 "the SAs changed"
             );
-            bridge.cluster.restart(owner)?;
-            bridge.cluster.wait_ready()?;
-            bridge.cluster.wait_balanced()?;
+            restart_and_rebalance(&mut bridge.cluster, owner)?;
         }
     }
     proof.finish(env, &bridge, Allowed { new_sas: true, ..Allowed::default() }).map(drop)

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Scenario;
+use super::steps::expect_exit;
 use crate::ensure;
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::ALICE;
@@ -85,8 +86,7 @@ fn majority_lost(env: &TestEnv) -> Result {
     ensure!(output.code != Some(0), "`status --check` succeeds without quorum");
     let first = output.stdout.lines().next().unwrap_or_default().to_owned();
     ensure!(first.to_lowercase().contains("quorum"), "the first line of status is {first:?}");
-    let ready = alone.cli(&["wait", "--for", "ready", "--timeout", "1s"])?;
-    ensure!(ready.code == Some(7), "`wait --for ready` exits with {:?} without quorum", ready.code);
+    expect_exit(alone, &["wait", "--for", "ready", "--timeout", "1s"], 7, "")?;
     let mark = bridge.client.log_length();
     ensure!(bridge.client.rekey_child(ALICE).is_err(), "an IKE request was answered without quorum");
     let log = bridge.client.log_since(mark);

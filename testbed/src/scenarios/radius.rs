@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, kill_after, settings};
+use super::steps::{certified_gateway, expect_login_refused};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
-use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
+use crate::fixtures::single_node::{ALICE, Connected, Gateway};
 use crate::net::charon::{Charon, Connection};
 use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::netns::Netns;
@@ -41,10 +42,12 @@ const DEAD: &str = "10.10.0.77";
 const INNER: &str = "10.99.7.7";
 
 fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
-    let own = root.issue("gateway", &["gw"], Key::Rsa);
-    let certified = CertificateAuth::new(env.path("certificates"), &own, root)?;
-    let radius = vec![DEAD.to_owned(), SERVER.to_string()];
-    Ok(Gateway { certified: Some(certified), radius, ..Gateway::default() })
+    FreeRadius::require()?;
+    Charon::require_passwords()?;
+    Ok(Gateway {
+        radius: vec![DEAD.to_owned(), SERVER.to_string()],
+        ..certified_gateway(env, root, Key::Rsa)?
+    })
 }
 
 fn serve(env: &TestEnv, namespace: &Netns, root: &Ca) -> Result<FreeRadius> {
@@ -53,9 +56,16 @@ fn serve(env: &TestEnv, namespace: &Netns, root: &Ca) -> Result<FreeRadius> {
     FreeRadius::start(namespace, &env.path("freeradius"), root, (ALICE, PASSWORD), &grants)
 }
 
+/// Starts a cluster and its RADIUS server, and loads alice's password into the client.
+fn cluster_with_server(env: &TestEnv) -> Result<(ClusterFixture, FreeRadius)> {
+    let root = Ca::root("test");
+    let bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
+    let server = serve(env, &bridge.cluster.server, &root)?;
+    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    Ok((bridge, server))
+}
+
 fn users(env: &TestEnv) -> Result {
-    FreeRadius::require()?;
-    Charon::require_passwords()?;
     let root = Ca::root("test");
     let connected = Connected::loaded(env, &gateway(env, &root)?, &settings(), |connection| connection)?;
     let server = serve(env, &connected.world.server, &root)?;
@@ -75,15 +85,9 @@ fn users(env: &TestEnv) -> Result {
     let records = log.lines().filter(|line| line.contains("is not responding") && line.contains(&dead));
     ensure!(records.count() == 1, "expected exactly one log line about the dead server");
 
-    let mark = connected.client.log_length();
     connected.client.load(&by_password("wonderland"))?;
-    ensure!(connected.client.initiate(ALICE).is_err(), "a wrong password: the client was admitted");
-    let log = connected.client.log_since(mark);
-    ensure!(
-        log.contains("received AUTHENTICATION_FAILED"),
-        "a wrong password: the client was not notified:\n{log}"
-    );
-    ensure!(connected.node.sas()?.is_empty(), "a wrong password: the gateway has an SA");
+    expect_login_refused(&connected.client, &connected.node, "received AUTHENTICATION_FAILED")
+        .context("a wrong password")?;
 
     for records in wait_sessions_ended(&server, 2)? {
         let (start, stop) = (&records[0], &records[records.len() - 1]);
@@ -143,12 +147,7 @@ fn number(records: &AccountingRecord, name: &str) -> Result<u64> {
 }
 
 fn kill(env: &TestEnv) -> Result {
-    FreeRadius::require()?;
-    Charon::require_passwords()?;
-    let root = Ca::root("test");
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
-    let server = serve(env, &bridge.cluster.server, &root)?;
-    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    let (mut bridge, server) = cluster_with_server(env)?;
     let steps = env.choose(&[2, 3][..], &[1, 2, 3, 4]);
     for answered in steps {
         kill_after(&mut bridge, *answered).context(format!("after {answered} messages"))?;
@@ -183,13 +182,8 @@ fn kill(env: &TestEnv) -> Result {
 }
 
 fn disconnect(env: &TestEnv) -> Result {
-    FreeRadius::require()?;
     FreeRadius::require_radclient()?;
-    Charon::require_passwords()?;
-    let root = Ca::root("test");
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::default(), &gateway(env, &root)?, &settings())?;
-    let server = serve(env, &bridge.cluster.server, &root)?;
-    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    let (mut bridge, server) = cluster_with_server(env)?;
     let request = |bridge: &ClusterFixture, to: Edge, what: &str, attributes: &[String]| {
         server.send_request(&bridge.cluster.server, to.inside().into(), what, attributes)
     };

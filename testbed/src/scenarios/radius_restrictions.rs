@@ -9,9 +9,10 @@ use raft::{Cluster, Opened};
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, settings};
 use super::radius::event_timestamp;
+use super::steps::{certified_gateway, expect_login_refused};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
-use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
+use crate::fixtures::single_node::{ALICE, Connected, Gateway};
 use crate::net::charon::{Charon, Connection};
 use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::monitor::Monitor;
@@ -48,9 +49,7 @@ const RULE: &str = "NAS-Filter-Rule = \"deny in ip from any to any\"";
 fn gateway(env: &TestEnv, root: &Ca) -> Result<Gateway> {
     FreeRadius::require()?;
     Charon::require_passwords()?;
-    let certified =
-        CertificateAuth::new(env.path("certificates"), &root.issue("gateway", &["gw"], Key::P256), root)?;
-    Ok(Gateway { certified: Some(certified), radius: vec![SERVER.to_string()], ..Gateway::default() })
+    Ok(Gateway { radius: vec![SERVER.to_string()], ..certified_gateway(env, root, Key::P256)? })
 }
 
 fn restrictions(env: &TestEnv) -> Result {
@@ -206,8 +205,7 @@ fn store_as_previous_release(node: &Pontoon) -> Result {
 
 /// Checks that the client fails to authenticate and that an event names `attribute`.
 fn expect_rejection(connected: &Connected, attribute: &str) -> Result {
-    ensure!(connected.client.initiate(ALICE).is_err(), "the user was admitted despite {attribute}");
-    ensure!(connected.node.sas()?.is_empty(), "the gateway has an SA despite {attribute}");
+    expect_login_refused(&connected.client, &connected.node, "").context(attribute)?;
     eventually(Duration::from_secs(10), || {
         let events = connected.node.cli_ok(&["events"])?;
         ensure!(events.contains(&format!("sent {attribute},")), "no event names {attribute}:\n{events}");

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use super::Scenario;
+use super::spare_voters::health_text;
+use super::steps::restart_and_rebalance;
 use crate::ensure;
 use crate::fixtures::cluster::{Allowed, ClusterFixture, InvariantCheck};
 use crate::fixtures::single_node::Gateway;
@@ -77,7 +79,7 @@ fn no_vote(env: &TestEnv) -> Result {
     eventually(TIMEOUT, || {
         let log = bridge.cluster.node(lagging).log();
         ensure!(log.contains("waiting for the voters"), "{lagging} has not noticed the missing entries");
-        require_health(&bridge.cluster, restored, "log-unverified")
+        health_text(bridge.cluster.node(restored), "log-unverified")
     })?;
     for edge in [restored, lagging] {
         let output = bridge.cluster.node(edge).cli(&["status", "--check"])?;
@@ -170,9 +172,7 @@ fn restore_and_restart(cluster: &mut Cluster, backup: &Backup, reboots: bool) ->
 }
 
 fn start(cluster: &mut Cluster, edge: Edge) -> Result {
-    cluster.restart(edge)?;
-    cluster.wait_ready()?;
-    cluster.wait_balanced()?;
+    restart_and_rebalance(cluster, edge)?;
     cluster.wait_settled()
 }
 
@@ -192,13 +192,6 @@ fn require_revision(cluster: &Cluster, wanted: u64) -> Result {
         let found = revision(cluster, edge)?;
         ensure!(found == wanted, "{edge} has revision {found}, not {wanted}");
     }
-    Ok(())
-}
-
-fn require_health(cluster: &Cluster, edge: Edge, code: &str) -> Result {
-    let status = cluster.node(edge).json(&["status"])?;
-    let raised = status["health"].as_array().context("no health")?;
-    ensure!(raised.iter().any(|health| health["code"] == code), "{edge} does not raise {code}: {raised:?}");
     Ok(())
 }
 

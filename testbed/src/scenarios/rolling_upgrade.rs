@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::Scenario;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
+use super::steps::{edges, expect_exit, restart_and_rebalance};
 use crate::ensure;
 use crate::net::world::cluster::{Cluster, Edge};
 use crate::net::world::pontoon::Build;
@@ -30,9 +31,7 @@ const NEW_FEATURE_LOG: &str = "removing expired join tokens";
 fn upgrade(env: &TestEnv) -> Result {
     let (mut bridge, tunnels) = cluster_with_tunnels(env, 3, 4, env.choose(8, 100))?;
     run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
-        let [first, second, third, new_node] = cluster.edges().collect::<Vec<_>>()[..] else {
-            return Err("four machines".into());
-        };
+        let [first, second, third, new_node] = edges(cluster)?;
         // Mixed versions work with either as leader, and a downgrade is possible while the older cluster version is
         // active.
         for (edge, build) in
@@ -41,13 +40,7 @@ fn upgrade(env: &TestEnv) -> Result {
             replace_build(cluster, probes, edge, build)?;
             cluster.any()?.cli_ok(&["token", "create", "--ttl", "1ms"])?;
         }
-        let output = cluster.node(first).cli(&["upgrade"])?;
-        ensure!(output.code == Some(1), "upgrade exited with {:?} while one node is old", output.code);
-        ensure!(
-            output.stderr.contains("edge-2 runs"),
-            "the error does not name the old node: {}",
-            output.stderr
-        );
+        expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
         replace_build(cluster, probes, second, Build::Next)?;
         ensure!(version(cluster)? == 1, "the next version was activated without `upgrade`");
         let uses_new_feature =
@@ -74,9 +67,7 @@ fn upgrade(env: &TestEnv) -> Result {
 fn replace_build(cluster: &mut Cluster, probes: &[EchoProbe], edge: Edge, build: Build) -> Result {
     cluster.stop(edge)?;
     cluster.install(edge, build);
-    cluster.restart(edge)?;
-    cluster.wait_ready().context(format!("{edge} with another build"))?;
-    cluster.wait_balanced()?;
+    restart_and_rebalance(cluster, edge).context(format!("{edge} with another build"))?;
     wait_all_alive(probes)
 }
 
@@ -104,13 +95,9 @@ fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) 
 
     let host = cluster.present()[0];
     let token = cluster.node(host).cli_ok(&["token", "create"])?;
-    let output = cluster.node(new_node).cli(&["join", &host.advertised(), "--token", token.trim()])?;
-    ensure!(output.code == Some(1), "the join of an older program exited with {:?}", output.code);
-    for (of, text) in [("tool", output.stderr), ("member", cluster.node(host).log())] {
-        ensure!(
-            text.contains("does not support cluster version 2"),
-            "the {of} does not give the reason: {text}"
-        );
-    }
+    let why = "does not support cluster version 2";
+    expect_exit(cluster.node(new_node), &["join", &host.advertised(), "--token", token.trim()], 1, why)?;
+    let log = cluster.node(host).log();
+    ensure!(log.contains(why), "the member does not give the reason: {log}");
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::Scenario;
+use super::steps::restart_and_rebalance;
 use crate::checkers::i1_no_repeats;
 use crate::checkers::pcap::{self, Packet};
 use crate::ensure;
@@ -80,9 +81,7 @@ fn sites(env: &TestEnv) -> Result {
         clusters[site].kill(owner)?;
         eventually(TIMEOUT, || check_traffic(&clusters))?;
         ensure!(one_tunnel(&clusters)? == tunnel, "the tunnel was replaced when {owner} was killed");
-        clusters[site].restart(owner)?;
-        clusters[site].wait_ready()?;
-        clusters[site].wait_balanced()?;
+        restart_and_rebalance(&mut clusters[site], owner)?;
         check_traffic(&clusters)?;
     }
     ensure!(one_tunnel(&clusters)? == tunnel, "the tunnel was replaced by the end of the run");

@@ -7,6 +7,7 @@ use crypto::rng::{OsRng, Rng};
 use serde_json::Value;
 
 use super::Scenario;
+use super::steps::expect_exit;
 use crate::ensure;
 use crate::fixtures::single_node::Gateway;
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
@@ -47,8 +48,7 @@ fn stalled_disk(env: &TestEnv) -> Result {
     let disk_fault = cluster.inject_disk_fault(stalled, DiskFault::Slow(Duration::from_secs(600)))?;
     eventually(TIMEOUT, || commit().and_then(|()| all_report(&cluster, stalled)))?;
     let other = cluster.edges().find(|edge| ![leader, stalled].contains(edge)).context("three nodes")?;
-    let leave = cluster.node(other).cli(&["leave"])?;
-    ensure!(leave.code == Some(6), "`leave` relies on {stalled}: {:?} {}", leave.code, leave.stderr);
+    expect_exit(cluster.node(other), &["leave"], 6, "").context(format!("`leave` relies on {stalled}"))?;
     let drained = cluster.node(leader).json(&["drain", &other.to_string()])?;
     ensure!(drained["safe_to_stop"] == false, "`drain` relies on {stalled}: {drained}");
     disk_fault.end()?;
@@ -127,10 +127,6 @@ pub(super) fn member_row(node: &Pontoon, edge: Edge) -> Result<Value> {
     let members = node.json(&["members"])?;
     let mut rows = members["members"].as_array().into_iter().flatten();
     rows.find(|row| row["name"] == *edge.to_string()).cloned().context(format!("no {edge} in {members}"))
-}
-
-pub(super) fn three_edges(cluster: &Cluster) -> Result<[Edge; 3]> {
-    cluster.edges().collect::<Vec<_>>().try_into().ok().context("three nodes")
 }
 
 pub(super) fn follower(cluster: &Cluster) -> Result<Edge> {

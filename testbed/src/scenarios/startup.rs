@@ -4,7 +4,8 @@ use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
 use super::Scenario;
-use super::spare_voters::{health_text, member_row, three_edges, wait_spare};
+use super::spare_voters::{health_text, member_row, wait_spare};
+use super::steps::{edges, expect_exit};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Gateway, server};
@@ -34,7 +35,7 @@ fn cold_start(env: &TestEnv) -> Result {
     let mut bridge = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
     let before = bridge.client.only_sa(ALICE)?;
     let cluster = &mut bridge.cluster;
-    let [alone, second, third] = three_edges(cluster)?;
+    let [alone, second, third] = edges(cluster)?;
     [alone, second, third].into_iter().try_for_each(|edge| cluster.kill(edge))?;
 
     cluster.restart(alone)?;
@@ -77,8 +78,7 @@ fn reports_waiting(node: &Pontoon) -> Result {
     let starting = health_text(node, "starting")?;
     ensure!(starting.contains("waiting for a majority"), "the health text is: {starting}");
     ensure!(node.cli(&["status", "--check"])?.code == Some(8), "`status --check` passes");
-    let ready = node.cli(&["wait", "--for", "ready", "--timeout", "1s"])?;
-    ensure!(ready.code == Some(7), "`wait --for ready` exits with {:?}", ready.code);
+    expect_exit(node, &["wait", "--for", "ready", "--timeout", "1s"], 7, "")?;
     node.cli_ok(&["members"]).map(drop)
 }
 
@@ -87,7 +87,7 @@ fn reports_waiting(node: &Pontoon) -> Result {
 fn half_started(env: &TestEnv) -> Result {
     let shape = ClusterSpec { members: Some(2), ..ClusterSpec::relaxed() };
     let mut cluster = Cluster::start(env, shape, &Gateway::default().toml())?;
-    let [first, _, joiner] = three_edges(&cluster)?;
+    let [first, _, joiner] = edges(&cluster)?;
     cluster.fabric.add_rule(&format!("ip daddr {} tcp dport 7400 drop", joiner.link()))?;
     let token = cluster.node(first).cli_ok(&["token", "create"])?;
     let mut join = cluster.node(joiner).spawn_cli(&["join", &first.advertised(), "--token", token.trim()])?;
