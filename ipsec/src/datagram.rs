@@ -26,6 +26,11 @@ impl Datagram {
         Datagram { local: self.local, peer: self.peer, octets }
     }
 
+    /// Returns this datagram as the other end sees it.
+    pub fn reversed(&self) -> Datagram {
+        Datagram { local: self.peer, peer: self.local, octets: self.octets.clone() }
+    }
+
     /// Like `reply`, with one datagram for each concatenated fragment in `octets`.
     pub fn replies(&self, octets: &[u8]) -> Vec<Datagram> {
         Datagram::split(self.local, self.peer, octets)

@@ -40,20 +40,13 @@ pub const MESSAGE_LEN_SHOULD: usize = 3000;
 pub const IKE_SPI_LEN: usize = 8;
 pub const CHILD_SPI_LEN: usize = 4;
 
-/// The pad string for deriving the AUTH key from a pre-shared key (RFC 7296, 2.15). No terminator.
-pub const PSK_KEY_PAD: &[u8] = b"Key Pad for IKEv2";
-
 /// Octets of the ESP header: SPI and the low half of the sequence number (RFC 4303, 2).
 pub const ESP_HEADER_LEN: usize = 8;
 /// Octets of the ESP trailer: pad length and next header (RFC 4303, 2.4 to 2.6).
 pub const ESP_TRAILER_LEN: usize = 2;
-/// The largest padding that the pad length octet can express.
-pub const ESP_PAD_MAX: usize = 255;
 /// The Next Header values of tunnel mode and of dummy packets (RFC 4303, 2.6).
 pub const NEXT_HEADER_IPV4: u8 = 4;
 pub const NEXT_HEADER_IPV6: u8 = 41;
 pub const NEXT_HEADER_NONE: u8 = 59;
-/// IP protocol number of ESP.
-pub const PROTOCOL_ESP: u8 = 50;
 /// Octets of the UDP header that precedes encapsulated ESP.
 pub const UDP_HEADER_LEN: usize = 8;

@@ -1,4 +1,5 @@
 //! Responds to the gateway's requests on an established IKE SA (RFC 7296, 1.3, 1.4, 2.8, 2.25).
+//! A refusal changes nothing but the message ID window.
 //!
 //! | gateway request | outstanding local request | response |
 //! |---|---|---|
@@ -14,6 +15,7 @@ use crypto::rng::Rng;
 
 use crate::datagram::Datagram;
 use crate::ike::keys::Nonces;
+use crate::policy::Selector;
 use crate::record::{SharedSecrets, Side};
 use crate::types::{ChildSpi, Millis, Spi};
 use crate::wire::{
@@ -24,11 +26,6 @@ use crate::wire::{
 use super::additional_ke::{NegotiatedSa, NewSa};
 use super::sa::{IkePhase, Outstanding, Received, RequestState};
 use super::{ChildPhase, Client, EndReason, Ignored, offer};
-
-/// Builds an error notify. A refusal changes nothing but the message ID window.
-fn refuse(kind: NotifyType) -> Notify {
-    Notify::bare(kind)
-}
 
 impl Client {
     /// Handles a message on an IKE SA: a response, a new request or a retransmitted request.
@@ -54,7 +51,7 @@ impl Client {
             }
             Received::Request(Ok(payloads)) => self.handle_request(at, header, datagram, &payloads, now, rng),
             Received::Request(Err(error)) => {
-                let notify = error.notify().unwrap_or(refuse(NotifyType::INVALID_SYNTAX));
+                let notify = error.notify().unwrap_or(Notify::bare(NotifyType::INVALID_SYNTAX));
                 self.reply(at, header, datagram, Payloads::default().with(notify));
             }
         }
@@ -84,7 +81,7 @@ impl Client {
                 self.reply(at, header, datagram, response);
             }
             _ => {
-                let notify = refuse(NotifyType::INVALID_SYNTAX);
+                let notify = Notify::bare(NotifyType::INVALID_SYNTAX);
                 self.reply(at, header, datagram, Payloads::default().with(notify));
             }
         }
@@ -140,7 +137,7 @@ impl Client {
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<Payloads, Notify> {
-        let sa = payloads.sa().ok_or(refuse(NotifyType::INVALID_SYNTAX))?;
+        let sa = payloads.sa().ok_or(Notify::bare(NotifyType::INVALID_SYNTAX))?;
         let is_ike_rekey = sa.proposals.iter().any(|proposal| proposal.protocol == ProtocolId::IKE);
         let state = self.sas[at].outstanding.as_ref().map(|outstanding| &outstanding.state);
         let clash = match state {
@@ -151,14 +148,14 @@ impl Client {
             _ => false,
         };
         if clash || self.sas[at].phase != IkePhase::Live {
-            return Err(refuse(NotifyType::TEMPORARY_FAILURE));
+            return Err(Notify::bare(NotifyType::TEMPORARY_FAILURE));
         }
         if is_ike_rekey {
             self.accept_ike_rekey(at, payloads, now, rng)
         } else if let Some(rekeyed) = payloads.notify(NotifyType::REKEY_SA) {
             self.accept_child_rekey(at, rekeyed, payloads, now, rng)
         } else {
-            Err(refuse(NotifyType::NO_ADDITIONAL_SAS))
+            Err(Notify::bare(NotifyType::NO_ADDITIONAL_SAS))
         }
     }
 
@@ -173,27 +170,27 @@ impl Client {
         if let Some(refusal) = &self.config.dialect.refusal {
             return Err(refusal.clone());
         }
-        let invalid = || refuse(NotifyType::INVALID_SYNTAX);
+        let invalid = || Notify::bare(NotifyType::INVALID_SYNTAX);
         let spi_out = rekeyed.child_spi().ok_or_else(invalid)?;
         let not_found = Notify::about_child(NotifyType::CHILD_SA_NOT_FOUND, spi_out);
         let old = self.children.iter().find(|child| child.spi_out == spi_out).ok_or(not_found)?;
         let following = |state: &Outstanding| matches!(&state.state, RequestState::FollowUp(ours) if ours.replaces(old.spi_in));
         if old.phase == ChildPhase::Closing || self.sas[at].outstanding.as_ref().is_some_and(following) {
-            return Err(refuse(NotifyType::TEMPORARY_FAILURE));
+            return Err(Notify::bare(NotifyType::TEMPORARY_FAILURE));
         }
         let (offer, nonce_i) = payloads.sa().zip(payloads.nonce()).ok_or_else(invalid)?;
         let (ts_i, ts_r) = payloads.ts_i().zip(payloads.ts_r()).ok_or_else(invalid)?;
         let has_required_ke =
             |selected: &Proposal| selected.has(TransformType::KE) || !self.config.dialect.requires_pfs;
         let selected = offer::select_esp(&self.config.esp, offer).filter(has_required_ke);
-        let selected = selected.ok_or(refuse(NotifyType::NO_PROPOSAL_CHOSEN))?;
+        let selected = selected.ok_or(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN))?;
         let known = offer::esp_suite(&Sa::response(selected.clone()));
-        let (suite, new_spi_out) = known.ok_or(refuse(NotifyType::NO_PROPOSAL_CHOSEN))?;
+        let (suite, new_spi_out) = known.ok_or(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN))?;
         //= IK-68
         let local_ts: Vec<_> = intersect(&ts_r.selectors, &old.local_ts);
         let remote_ts: Vec<_> = intersect(&ts_i.selectors, &old.remote_ts);
         if local_ts.is_empty() || remote_ts.is_empty() {
-            return Err(refuse(NotifyType::TS_UNACCEPTABLE));
+            return Err(Notify::bare(NotifyType::TS_UNACCEPTABLE));
         }
         let old_spi_in = old.spi_in;
         let exchange = suite.group.map(|group| agree(group, payloads.ke(), rng)).transpose()?;
@@ -232,10 +229,10 @@ impl Client {
         now: Millis,
         rng: &mut dyn Rng,
     ) -> Result<Payloads, Notify> {
-        let invalid = || refuse(NotifyType::INVALID_SYNTAX);
+        let invalid = || Notify::bare(NotifyType::INVALID_SYNTAX);
         let (offer, nonce_i) = payloads.sa().zip(payloads.nonce()).ok_or_else(invalid)?;
         let selected =
-            offer::select_ike(&self.config.ike, offer).ok_or(refuse(NotifyType::NO_PROPOSAL_CHOSEN))?;
+            offer::select_ike(&self.config.ike, offer).ok_or(Notify::bare(NotifyType::NO_PROPOSAL_CHOSEN))?;
         let suite = offer::ike_suite(&Sa::response(selected.clone())).ok_or_else(invalid)?;
         let peer_spi = selected.ike_spi().ok_or_else(invalid)?;
         if !nonce_i.fits(suite.prf) {
@@ -283,10 +280,7 @@ impl Client {
     }
 }
 
-fn intersect(
-    offered: &[crate::policy::Selector],
-    ours: &[crate::policy::Selector],
-) -> Vec<crate::policy::Selector> {
+fn intersect(offered: &[Selector], ours: &[Selector]) -> Vec<Selector> {
     offered.iter().flat_map(|offered| ours.iter().filter_map(|ours| offered.intersect(ours))).collect()
 }
 
@@ -295,6 +289,7 @@ fn intersect(
 fn agree(group: Group, ke: Option<&Ke>, rng: &mut dyn Rng) -> Result<(Ke, crypto::Secret), Notify> {
     let ke = ke.filter(|ke| ke.group.group() == Some(group));
     let ke = ke.ok_or(Notify::invalid_ke(GroupId::of(group)))?;
-    let (public, shared) = group.respond(&ke.data, rng).map_err(|_| refuse(NotifyType::INVALID_SYNTAX))?;
+    let (public, shared) =
+        group.respond(&ke.data, rng).map_err(|_| Notify::bare(NotifyType::INVALID_SYNTAX))?;
     Ok((Ke::new(group, public), shared))
 }

@@ -50,7 +50,7 @@ impl AuthMethod {
 
     /// Returns a gateway configuration and a client that it accepts.
     pub fn prepare(self) -> Result<(GatewaySource, TestClient), String> {
-        let secret: String = OsRng.vec(16).iter().map(|octet| format!("{octet:02x}")).collect();
+        let secret = hex::encode(OsRng.vec(16));
         let mut files = BTreeMap::from([("secret".to_owned(), Secret::from_slice(secret.as_bytes()))]);
         let mut test_client =
             TestClient { config: client_config(&secret), certificates: Certificates::default(), user: None };

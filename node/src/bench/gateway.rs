@@ -127,7 +127,7 @@ impl Gateway {
     fn respond(&mut self, requests: &[Datagram]) -> Result<Vec<Datagram>, String> {
         let mut replies = Vec::new();
         for request in requests {
-            let request = reversed(request);
+            let request = request.reversed();
             match self.env.with_context(|ctx| self.endpoint.handle(&request, ctx)) {
                 // More fragments of the message follow.
                 Action::Wait => {}
@@ -163,13 +163,8 @@ impl EngineEnv {
 /// Passes replies to the client and returns its next requests. Rejected datagrams are ignored.
 fn deliver_replies(client: &mut Client, replies: &[Datagram]) -> Vec<Datagram> {
     let now = SystemClock.now();
-    let answers = replies.iter().filter_map(|reply| client.handle(&reversed(reply), now, &mut OsRng).ok());
+    let answers = replies.iter().filter_map(|reply| client.handle(&reply.reversed(), now, &mut OsRng).ok());
     answers.flat_map(|output| output.datagrams).collect()
-}
-
-/// Returns the datagram as its receiver sees it, with the addresses swapped.
-fn reversed(datagram: &Datagram) -> Datagram {
-    Datagram::new(datagram.peer, datagram.local, datagram.octets.clone())
 }
 
 /// Returns the log entries that `pontoon init` and a node's first start produce.

@@ -87,23 +87,25 @@ pub fn text(members: &Members) -> String {
             }
             _ => "-".to_owned(),
         };
-        table.push(vec![
-            member.name.clone(),
-            member.id.to_string(),
-            member.address.clone(),
-            variant_name(&member.state),
-            variant_name(&member.vote),
-            variant_name(&member.role),
-            or_dash(&member.term),
-            or_dash(&member.committed),
-            or_dash(&member.applied),
-            behind,
-            digest,
-            or_dash(&member.version),
-        ]);
+        table.push([leading_cells(member), vec![behind, digest, or_dash(&member.version)]].concat());
     }
     let notes: String = members.members.iter().filter_map(replication_note).collect();
     table.table() + &notes + &summary(members)
+}
+
+/// Returns the cells that the table and the TSV output have in common.
+fn leading_cells(member: &Member) -> Vec<String> {
+    vec![
+        member.name.clone(),
+        member.id.to_string(),
+        member.address.clone(),
+        variant_name(&member.state),
+        variant_name(&member.vote),
+        variant_name(&member.role),
+        or_dash(&member.term),
+        or_dash(&member.committed),
+        or_dash(&member.applied),
+    ]
 }
 
 fn replication_note(member: &Member) -> Option<String> {
@@ -148,19 +150,7 @@ fn rows(members: &Members) -> Rows {
         "version",
     ]);
     for member in &members.members {
-        rows.push(vec![
-            member.name.clone(),
-            member.id.to_string(),
-            member.address.clone(),
-            variant_name(&member.state),
-            variant_name(&member.vote),
-            variant_name(&member.role),
-            or_dash(&member.term),
-            or_dash(&member.committed),
-            or_dash(&member.applied),
-            or_dash(&member.digest),
-            or_dash(&member.version),
-        ]);
+        rows.push([leading_cells(member), vec![or_dash(&member.digest), or_dash(&member.version)]].concat());
     }
     rows
 }

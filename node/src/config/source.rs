@@ -210,7 +210,7 @@ impl fmt::Debug for GatewaySource {
 /// Returns a keyed fingerprint such as `3f9ac01d22b4`.
 fn fingerprint(key: &Secret, octets: &[u8]) -> String {
     let digest = Prf::HmacSha256.prf(key.as_bytes(), &[b"pontoon fingerprint", octets]);
-    digest.as_bytes().iter().take(6).map(|octet| format!("{octet:02x}")).collect()
+    hex::encode(&digest.as_bytes()[..6])
 }
 
 /// Reads a configuration file as UTF-8.

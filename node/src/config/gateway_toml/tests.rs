@@ -1,10 +1,8 @@
 //! Tests for compiling `gateway.toml` and for reporting all of its errors in one pass.
 
-use crypto::Secret;
 use ipsec::policy::Ppk;
 
 use super::*;
-use crate::config::Report;
 
 pub mod certificates;
 mod eap_tls;
@@ -14,21 +12,11 @@ mod radius;
 fn source(toml: &str) -> GatewaySource {
     let files =
         [("branch1.psk", "a pre-shared key of some length\n"), ("short.psk", "short"), ("empty.psk", "\n")];
-    let files = files.map(|(name, text)| (name.to_owned(), Secret::from_slice(text.as_bytes())));
-    GatewaySource { toml: toml.to_owned(), files: files.into() }
+    certificates::source(toml, &files)
 }
 
 fn diagnose(toml: &str) -> Vec<String> {
-    let (_, diagnostics) = examine(&source(toml), 1);
-    let report = Report::new("gateway.toml", toml, diagnostics);
-    report
-        .diagnostics
-        .iter()
-        .map(|diagnostic| {
-            let (line, column) = report.position(diagnostic);
-            format!("{line}:{column} {}: {}", diagnostic.code.name(), diagnostic.text)
-        })
-        .collect()
+    certificates::diagnose(&source(toml))
 }
 
 const SITE: &str = r#"

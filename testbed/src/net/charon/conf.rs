@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::vici::Section;
 use crate::net::world::pontoon::PSK;
-use crate::net::world::{CLIENT, NET, NET6, POOL, POOL6, SERVICE};
+use crate::net::world::{NET, NET6, POOL, POOL6, SERVICE};
 use crate::support::ca::{Ca, Issued};
 
 /// The name of each connection's only Child SA.
@@ -231,12 +231,6 @@ impl Connection {
     /// Presents the certificate by EAP-TLS, to the named server.
     pub fn with_eap_tls(mut self, server: &str) -> Connection {
         self.server = Some(server.to_owned());
-        self
-    }
-
-    /// Binds to the client's outer address, for machines that have several.
-    pub fn from_client_address(mut self) -> Connection {
-        self.local_address = Some(CLIENT.into());
         self
     }
 

@@ -34,6 +34,24 @@ pub fn source(toml: &str, files: &[(&str, &str)]) -> GatewaySource {
     GatewaySource { toml: toml.to_owned(), files: files.collect() }
 }
 
+/// Returns a source with the gateway's certificate and every other file that the tests of the EAP methods name.
+pub fn with_all_files(toml: &str) -> GatewaySource {
+    let root = Ca::root("corp");
+    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
+    let files = [
+        ("corp-ca.pem", &*root.certificate),
+        ("gw.pem", &own.certificate),
+        ("gw.key", &own.key),
+        ("branch1.psk", "a pre-shared key of some length"),
+        ("alice.pw", "wonderland\n"),
+        ("empty.pw", "\n"),
+        ("long.pw", &"x".repeat(257)),
+        ("corp.secret", "a secret of some length\n"),
+        ("short.secret", "testing123"),
+    ];
+    source(toml, &files)
+}
+
 pub fn diagnose(source: &GatewaySource) -> Vec<String> {
     let (_, diagnostics) = examine_at(source, 1, Some(NOW_S));
     let report = Report::new("gateway.toml", source.toml.as_str(), diagnostics);

@@ -1,8 +1,7 @@
 //! Tests for EAP-TLS users and split DNS domains.
 
 use super::super::*;
-use super::certificates::ca::{Ca, Key};
-use super::certificates::{diagnose, source};
+use super::certificates::{diagnose, with_all_files as staff};
 
 const STAFF: &str = r#"version = 1
 [pools.staff]
@@ -19,18 +18,6 @@ pool     = "staff"
 [connections.staff.children.net]
 local_ts = ["10.10.0.0/24"]
 "#;
-
-fn staff(toml: &str) -> GatewaySource {
-    let root = Ca::root("corp");
-    let own = root.issue("gateway", &["gw.example.org"], Key::P256);
-    let files = [
-        ("corp-ca.pem", &*root.certificate),
-        ("gw.pem", &own.certificate),
-        ("gw.key", &own.key),
-        ("branch1.psk", "a pre-shared key of some length"),
-    ];
-    source(toml, &files)
-}
 
 //= test TL-5
 //= test DN-1

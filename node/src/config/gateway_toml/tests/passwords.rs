@@ -3,8 +3,7 @@
 use crypto::mschapv2::PasswordHash;
 
 use super::super::*;
-use super::certificates::ca::{Ca, Key};
-use super::certificates::{diagnose, source};
+use super::certificates::{diagnose, with_all_files as staff};
 
 /// The gateway authenticates by certificate and its clients by password, as in docs/configuration.md.
 const STAFF: &str = r#"version = 1
@@ -20,20 +19,6 @@ local_ts = ["10.10.0.0/24"]
 ids  = ["alice"]
 eap  = { file = "alice.pw" }
 "#;
-
-fn staff(toml: &str) -> GatewaySource {
-    let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
-    let long = "x".repeat(257);
-    let files = [
-        ("gw.pem", &*own.certificate),
-        ("gw.key", &own.key),
-        ("alice.pw", "wonderland\n"),
-        ("branch1.psk", "a pre-shared key of some length"),
-        ("empty.pw", "\n"),
-        ("long.pw", &long),
-    ];
-    source(toml, &files)
-}
 
 #[test]
 fn password_users_compile() {

@@ -1,8 +1,7 @@
 //! Tests for RADIUS authentication settings and their diagnostics.
 
 use super::super::*;
-use super::certificates::ca::{Ca, Key};
-use super::certificates::{diagnose, source};
+use super::certificates::{diagnose, with_all_files as staff};
 
 const STAFF: &str = r#"version = 1
 [pools.staff]
@@ -20,17 +19,6 @@ pool   = "staff"
 [connections.staff.children.net]
 local_ts = ["10.10.0.0/24"]
 "#;
-
-fn staff(toml: &str) -> GatewaySource {
-    let own = Ca::root("corp").issue("gateway", &["gw.example.org"], Key::P256);
-    let files = [
-        ("gw.pem", &*own.certificate),
-        ("gw.key", &own.key),
-        ("corp.secret", "a secret of some length\n"),
-        ("short.secret", "testing123"),
-    ];
-    source(toml, &files)
-}
 
 #[test]
 fn radius_section_compiles() {
