@@ -11,10 +11,11 @@ use ipsec::datagram::Datagram;
 use ipsec::esp::{Arrival, Install, Origin, Replay, Table};
 use ipsec::ike::{Endpoint, SaCommand};
 use ipsec::record::Guard;
-use ipsec::types::{Epoch, Incarnation, MessageId, Millis, Segment};
+use ipsec::types::{Epoch, Incarnation, MessageId, Segment};
 use ipsec::wire::{ExchangeType, Header, Message, PayloadType, Payloads};
 
-use super::gateway::{Gateway, policy};
+use super::gateway::policy;
+use super::lab::Lab;
 use super::world::{World, config};
 
 /// The maximum steps per input. More steps take longer and find nothing new.
@@ -39,10 +40,10 @@ pub fn exchanges(data: &[u8]) {
     let (encr, integ) = keys.sent_by_initiator();
     let key = SealKey::reference(suite.protection, encr.as_bytes(), integ.as_bytes(), 7, &mut world.rng);
     let mut key = key.expect("the key lengths match the suite");
-    let (peer, local) = world.client.path();
+    let (local, gateway) = world.client.path();
     let mut is_unauthenticated = true;
     for (action, octets) in steps(data) {
-        let record = world.gateway.records.all().into_iter().find(|record| record.spi == spi_r);
+        let record = world.gateway.records.get(&spi_r).cloned();
         let message_id = record.as_ref().map_or(MessageId(1), |record| record.expected);
         let request =
             |exchange| Header { spi_i, spi_r, exchange, initiator: true, response: false, message_id };
@@ -59,7 +60,7 @@ pub fn exchanges(data: &[u8]) {
                     child.map(|child| SaCommand::RekeyChild(spi_r, child)),
                 ];
                 if let Some(command) = commands[usize::from(action) - 1] {
-                    world.gateway.with(world.now, |endpoint, ctx| endpoint.command(command, ctx));
+                    world.gateway.engine(|endpoint, ctx| endpoint.command(command, ctx));
                 }
                 world.pass(1_000 * octets.len() as u64);
                 continue;
@@ -73,16 +74,18 @@ pub fn exchanges(data: &[u8]) {
         let Some((&first, chain)) = octets.split_first() else { continue };
         let Ok(payloads) = Payloads::parse(PayloadType(first), chain) else { continue };
         let Ok(octets) = Message { header, payloads, encrypted: None }.seal(&mut key) else { continue };
-        let responses = world.gateway.handle(&Datagram::new(local, peer, octets), world.now);
+        let responses = world.gateway.deliver(&Datagram::new(local, gateway, octets));
         world.to_client.extend(responses);
-        assert!(!is_unauthenticated || world.gateway.records.all().is_empty());
+        assert!(!is_unauthenticated || world.gateway.records.is_empty());
     }
 }
 
 /// Imports arbitrary half-open IKE SA state from another node. Imported state must survive another export and import.
 pub fn handover(data: &[u8]) {
     let guard = Guard { segment: Segment(0), epoch: Epoch(2), incarnation: Incarnation(9) };
-    Gateway::new(policy(), 1).with(Millis(60_000), |_, ctx| {
+    let mut lab = Lab::with(policy());
+    lab.now = 60_000;
+    lab.engine(|_, ctx| {
         let (mut one, mut next) = (Endpoint::new(guard, ctx), Endpoint::new(guard, ctx));
         let _ = one.import(&Secret::from_slice(data), 0, ctx);
         next.import(&one.export(ctx), 0, ctx).expect("exported state can be imported");

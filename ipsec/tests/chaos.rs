@@ -117,7 +117,7 @@ proptest! {
         quiesce(&mut world);
         world.assert_retransmissions_are_exact();
         prop_assert_eq!(world.client.ended(), None, "{:?}", world.events);
-        prop_assert_eq!(world.gateway.records.all().len(), 1, "{:?}", world.gateway.records.all());
+        prop_assert_eq!(world.gateway.records.len(), 1, "{:?}", world.gateway.records);
         prop_assert_eq!(world.client.ike_keys().count(), 1, "{:?}", world.client);
         prop_assert_eq!(world.client.children().len(), 1, "{:?}", world.client.children());
         world.assert_children_agree();

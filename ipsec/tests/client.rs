@@ -3,7 +3,8 @@
 
 mod common;
 
-use common::gateway::{aead, cbc, esp_suite, ike_suite, policy};
+use common::gateway::{cbc, esp_suite, ike_suite, policy};
+use common::lab::aead;
 use common::world::{World, config};
 use crypto::Secret;
 use crypto::cipher::{Cipher, Integ};
@@ -158,9 +159,8 @@ fn cookie_retry_prepends_cookie_and_keeps_payloads() {
     for seed in 100..200 {
         let flooder = World::new(config(), policy(), seed);
         let mut request = flooder.to_gateway[0].clone();
-        (request.local, request.peer) = (request.peer, "203.0.113.9:500".parse().unwrap());
-        request.peer.set_port(1000 + seed as u16);
-        world.gateway.handle(&request, world.now);
+        request.local = format!("203.0.113.9:{}", 1000 + seed).parse().unwrap();
+        world.gateway.deliver(&request);
     }
     world.settle();
     assert!(world.client.is_up(), "{:?}", world.events);
@@ -255,7 +255,7 @@ fn deletes_work_in_both_directions() {
     world.client_command(ClientCommand::Delete);
     world.settle();
     assert_eq!(world.client.ended(), Some(EndReason::WeDeleted));
-    assert!(world.gateway.records.all().is_empty());
+    assert!(world.gateway.records.is_empty());
 
     let mut world = World::up(config(), policy());
     let (spi, child) = (gateway_spi(&world), world.established()[0].children[0].spi_in);
@@ -265,7 +265,7 @@ fn deletes_work_in_both_directions() {
     world.gateway_command(ike::SaCommand::Terminate(spi));
     world.settle();
     assert_eq!(world.client.ended(), Some(EndReason::GatewayDeleted));
-    assert!(world.gateway.records.all().is_empty());
+    assert!(world.gateway.records.is_empty());
 }
 
 //= test IK-69
@@ -285,12 +285,22 @@ fn repeated_rekeys_leak_no_sas() {
         let child = world.established()[0].children[0].spi_in;
         world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), child));
         world.settle();
-        assert_eq!(world.gateway.records.all().len(), 1, "round {round}");
+        assert_eq!(world.gateway.records.len(), 1, "round {round}");
         assert_eq!(world.client.ike_keys().count(), 1, "round {round}");
         assert_eq!(world.client.children().len(), 1, "round {round}");
         world.assert_children_agree();
     }
     world.assert_retransmissions_are_exact();
+}
+
+/// Delivers one of two crossing requests first, then the rest, and lets the timers remove what is redundant.
+fn resolve_collision(world: &mut World, client_first: bool) {
+    assert!(if client_first { world.deliver_to_client() } else { world.deliver_to_gateway() });
+    world.settle();
+    for _ in 0..5 {
+        world.pass(5_000);
+        world.settle();
+    }
 }
 
 /// Both sides rekey simultaneously. One SA pair remains, whichever side had the lowest nonce.
@@ -303,16 +313,7 @@ fn child_rekey_collision_leaves_one_child() {
         let (ours, theirs) = (world.client.children()[0].spi_in, world.established()[0].children[0].spi_in);
         world.client_command(ClientCommand::RekeyChild(ours));
         world.gateway_command(ike::SaCommand::RekeyChild(gateway_spi(&world), theirs));
-        if seed % 2 == 0 {
-            world.deliver_to_client()
-        } else {
-            world.deliver_to_gateway()
-        };
-        world.settle();
-        for _ in 0..5 {
-            world.pass(5_000);
-            world.settle();
-        }
+        resolve_collision(&mut world, seed % 2 == 0);
         assert_eq!(world.client.children().len(), 1, "seed {seed}: {:?}", world.events);
         world.assert_children_agree();
         world.assert_retransmissions_are_exact();
@@ -327,17 +328,8 @@ fn ike_rekey_collision_leaves_one_ike_sa() {
         world.settle();
         world.client_command(ClientCommand::RekeyIke);
         world.gateway_command(ike::SaCommand::RekeyIke(gateway_spi(&world)));
-        if seed % 2 == 0 {
-            world.deliver_to_client()
-        } else {
-            world.deliver_to_gateway()
-        };
-        world.settle();
-        for _ in 0..5 {
-            world.pass(5_000);
-            world.settle();
-        }
-        assert_eq!(world.gateway.records.all().len(), 1, "seed {seed}: {:?}", world.gateway.events);
+        resolve_collision(&mut world, seed % 2 == 0);
+        assert_eq!(world.gateway.records.len(), 1, "seed {seed}: {:?}", world.gateway.events);
         assert_eq!(world.client.ike_keys().count(), 1, "seed {seed}: {:?}", world.events);
         world.assert_children_agree();
         world.client_command(ClientCommand::Liveness);
@@ -355,7 +347,6 @@ fn damaged_messages_change_nothing() {
     world.client_command(ClientCommand::Liveness);
     world.deliver_to_gateway();
     let mut answer = world.to_client.pop_front().unwrap();
-    (answer.local, answer.peer) = (answer.peer, answer.local);
     let good = answer.octets.clone();
     for at in 0..good.len() {
         answer.octets = good.clone();

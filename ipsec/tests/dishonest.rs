@@ -5,7 +5,8 @@ mod common;
 
 use std::net::SocketAddr;
 
-use common::gateway::{PSK, aead, ike_suite};
+use common::gateway::ike_suite;
+use common::lab::{PSK, aead};
 use common::world::config;
 use crypto::Secret;
 use crypto::cipher::{Cipher, OpenKey, SealKey};

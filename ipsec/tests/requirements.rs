@@ -4,7 +4,8 @@
 
 mod common;
 
-use common::gateway::{Gateway, aead, cbc, esp_suite, ike_suite, local, policy};
+use common::gateway::{cbc, esp_suite, ike_suite, local, policy};
+use common::lab::{Lab, aead};
 use common::world::{World, config};
 use crypto::cipher::{Cipher, Integ};
 use crypto::kex::{Group, PrivateKey};
@@ -34,9 +35,9 @@ fn init(sa: Sa, group: Group) -> Message {
 
 /// Returns the gateway's response to `request`.
 fn response_to(policy: ipsec::policy::Gateway, request: &Message) -> Payloads {
-    let datagram = Datagram::new(local(), "198.51.100.7:500".parse().unwrap(), request.emit());
-    let mut gateway = Gateway::new(policy, 1);
-    let replies = gateway.handle(&datagram, Millis(1));
+    let datagram = Datagram::new("198.51.100.7:500".parse().unwrap(), local(), request.emit());
+    let mut gateway = Lab::with(policy);
+    let replies = gateway.deliver(&datagram);
     let [reply] = &replies[..] else { panic!("one reply: {:?}", gateway.drops) };
     Message::parse(&reply.octets).unwrap().payloads
 }
@@ -178,7 +179,7 @@ fn an_ike_rekey_without_a_key_exchange_is_refused() {
         let mut world = World::up(config(), policy());
         let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, rekey_of_the_ike_sa(transforms));
         assert!(answer.has_notify(NotifyType::NO_PROPOSAL_CHOSEN), "{answer:?}");
-        assert_eq!(world.gateway.records.all().len(), 1);
+        assert_eq!(world.gateway.records.len(), 1);
     }
 }
 
@@ -219,11 +220,11 @@ fn leases_follow_the_rekeyed_ike_sa_and_end_with_it() {
     assert_eq!(leased.len(), 2);
     world.client_command(ipsec::client::ClientCommand::RekeyIke);
     world.settle();
-    let records = world.gateway.records.all();
+    let records: Vec<_> = world.gateway.records.values().collect();
     assert_eq!((records.len(), &records[0].inner_addresses), (1, &leased));
     world.client_command(ipsec::client::ClientCommand::Delete);
     world.settle();
-    assert!(world.gateway.records.all().is_empty(), "the leases are released with the record");
+    assert!(world.gateway.records.is_empty(), "the leases are released with the record");
 }
 
 /// Once our Delete is committed, the Child SA carries no traffic but its SPI stays reserved.
@@ -236,7 +237,7 @@ fn a_child_being_deleted_is_not_used_and_keeps_its_spi() {
     world.gateway_command(ike::SaCommand::TerminateChild(record.spi, spi));
     let child = world.established()[0].child(spi).cloned().expect("it exists until the peer responds");
     assert!(matches!(child.phase, ChildPhase::Closing { .. }));
-    assert!(ike::View::child_spi_taken(&world.gateway.records, spi));
+    assert!(world.gateway.engine(|_, ctx| ctx.view.child_spi_taken(spi)));
     // It can no longer be rekeyed.
     let suite = ipsec::policy::EspProposal { group: None, ..esp_suite() };
     let everything = || Ts::new(world.client.children()[0].remote_ts.clone());
@@ -249,7 +250,7 @@ fn a_child_being_deleted_is_not_used_and_keeps_its_spi() {
     let answer = world.send_request(ExchangeType::CREATE_CHILD_SA, rekey);
     assert!(answer.has_notify(NotifyType::TEMPORARY_FAILURE), "{answer:?}");
     world.settle();
-    assert!(!ike::View::child_spi_taken(&world.gateway.records, spi));
+    assert!(!world.gateway.engine(|_, ctx| ctx.view.child_spi_taken(spi)));
 }
 
 /// Each invalid request on an authenticated IKE SA gets the matching error notify.
@@ -353,7 +354,7 @@ fn ipcomp_and_transport_mode_are_declined() {
 //= test IK-100
 #[test]
 fn two_clients_behind_one_nat_get_separate_sas() {
-    let mut gateway = Gateway::new(policy(), 1);
+    let mut gateway = Lab::with(policy());
     let mut clients = Vec::new();
     for (port, name) in [(40_001, "alice@example.org"), (40_002, "bob@example.org")] {
         let local = format!("198.51.100.7:{port}").parse().unwrap();
@@ -367,16 +368,13 @@ fn two_clients_behind_one_nat_get_separate_sas() {
         let mut rng = SeededRng::new(42);
         let (mut client, mut output) = ipsec::client::Client::new(config, Millis(0), &mut rng);
         for _ in 0..2 {
-            let sent = output.datagrams.pop().expect("a request");
-            let received = Datagram::new(sent.peer, sent.local, sent.octets);
-            let reply = gateway.handle(&received, Millis(0)).pop().expect("a reply");
-            output =
-                client.handle(&Datagram::new(local, reply.local, reply.octets), Millis(0), &mut rng).unwrap();
+            let reply = gateway.deliver(&output.datagrams[0]).pop().expect("a reply");
+            output = client.handle(&reply, Millis(0), &mut rng).unwrap();
         }
         assert!(client.is_up());
         clients.push(client);
     }
-    let records = gateway.records.all();
+    let records: Vec<_> = gateway.records.values().collect();
     assert_eq!(records.len(), 2);
     assert_eq!(records[0].peer_spi, records[1].peer_spi, "the clients' SPIs are the same");
     assert_ne!(records[0].spi, records[1].spi);

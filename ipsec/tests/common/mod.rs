@@ -5,6 +5,8 @@
 pub mod arbitrary;
 pub mod cases;
 pub mod gateway;
+#[path = "../engine/lab.rs"]
+pub mod lab;
 pub mod pcap;
 pub mod world;
 

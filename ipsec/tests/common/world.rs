@@ -2,24 +2,25 @@
 
 use std::collections::VecDeque;
 
-use crypto::Secret;
 use crypto::cipher::{OpenKey, SealKey};
 use crypto::rng::{Rng, SeededRng};
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
 use ipsec::ike::SaCommand;
-use ipsec::policy::Identity;
+use ipsec::policy::Selector;
 use ipsec::record::{ChildRecord, IkeRecord, Phase, Side};
-use ipsec::types::Millis;
+use ipsec::types::{Millis, Segment};
 use ipsec::wire::{ExchangeType, Header, Message, Payloads};
 
-use super::gateway::{self, Gateway};
+use super::gateway;
+use super::lab::{Lab, client_config, net};
 
 pub struct World {
     pub client: Client,
-    pub gateway: Gateway,
+    pub gateway: Lab,
     pub rng: SeededRng,
     pub now: Millis,
+    /// Both queues hold datagrams as the client sees them.
     pub to_gateway: VecDeque<Datagram>,
     pub to_client: VecDeque<Datagram>,
     pub events: Vec<client::Event>,
@@ -29,45 +30,25 @@ pub struct World {
 
 pub fn config() -> client::Config {
     client::Config {
-        local: "198.51.100.7:500".parse().unwrap(),
-        gateway: gateway::local(),
-        local_nat_t: "198.51.100.7:4500".parse().unwrap(),
-        gateway_nat_t: "192.0.2.1:4500".parse().unwrap(),
-        local_id: Identity::parse("alice@example.org"),
-        gateway_id: Some(Identity::parse("gw.example.org")),
-        psk: Secret::from_slice(gateway::PSK),
-        ppk: None,
         ike: vec![gateway::ike_suite()],
         esp: vec![gateway::esp_suite()],
-        ask_ip4: true,
         ask_ip6: true,
-        local_ts: vec![],
-        remote_ts: vec![
-            ipsec::policy::Selector::addresses(
-                "0.0.0.0".parse().unwrap(),
-                "255.255.255.255".parse().unwrap(),
-            ),
-            ipsec::policy::Selector::addresses(
-                "::".parse().unwrap(),
-                "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff".parse().unwrap(),
-            ),
-        ],
+        remote_ts: ["0.0.0.0/0", "::/0"].map(|all| Selector::network(net(all))).into(),
         encapsulate: false,
         initial_contact: true,
-        retransmit: client::Retransmit::default(),
-        dpd_ms: 0,
-        dialect: client::Dialect::default(),
+        ..client_config("alice")
     }
 }
 
 impl World {
     pub fn new(config: client::Config, policy: ipsec::policy::Gateway, seed: u64) -> World {
         let mut rng = SeededRng::new(seed);
-        let now = Millis(1_000);
+        let gateway = Lab::of(policy, Segment(5), seed + 1);
+        let now = Millis(gateway.now);
         let (client, output) = Client::new(config, now, &mut rng);
         let mut world = World {
             client,
-            gateway: Gateway::new(policy, seed + 1),
+            gateway,
             rng,
             now,
             to_gateway: VecDeque::new(),
@@ -93,16 +74,14 @@ impl World {
     }
 
     pub fn deliver_to_gateway(&mut self) -> bool {
-        let Some(mut datagram) = self.to_gateway.pop_front() else { return false };
-        (datagram.local, datagram.peer) = (datagram.peer, datagram.local);
-        let replies = self.gateway.handle(&datagram, self.now);
+        let Some(datagram) = self.to_gateway.pop_front() else { return false };
+        let replies = self.gateway.deliver(&datagram);
         self.queue_to_client(replies);
         true
     }
 
     pub fn deliver_to_client(&mut self) -> bool {
-        let Some(mut datagram) = self.to_client.pop_front() else { return false };
-        (datagram.local, datagram.peer) = (datagram.peer, datagram.local);
+        let Some(datagram) = self.to_client.pop_front() else { return false };
         if let Ok(output) = self.client.handle(&datagram, self.now, &mut self.rng) {
             self.take(output);
         }
@@ -116,7 +95,7 @@ impl World {
     }
 
     pub fn gateway_command(&mut self, command: SaCommand) {
-        let datagrams = self.gateway.command(command, self.now);
+        let datagrams = self.gateway.command(command);
         self.queue_to_client(datagrams);
     }
 
@@ -125,7 +104,7 @@ impl World {
         self.now = self.now.after(millis);
         let output = self.client.timeout(self.now, &mut self.rng);
         self.take(output);
-        let datagrams = self.gateway.timeout(self.now);
+        let datagrams = self.gateway.sleep(millis);
         self.queue_to_client(datagrams);
     }
 
@@ -142,15 +121,13 @@ impl World {
 
     /// Returns the gateway's IKE SAs in phase `Established`.
     pub fn established(&self) -> Vec<std::sync::Arc<IkeRecord>> {
-        let mut records = self.gateway.records.all();
-        records.retain(|record| record.phase == Phase::Established);
-        records
+        self.gateway.records.values().filter(|record| record.phase == Phase::Established).cloned().collect()
     }
 
     /// Asserts that both sides have the same Child SAs and keys, by passing packets in both directions.
     pub fn assert_children_agree(&mut self) {
         let mut theirs: Vec<ChildRecord> =
-            self.gateway.records.all().iter().flat_map(|record| record.children.clone()).collect();
+            self.gateway.records.values().flat_map(|record| record.children.clone()).collect();
         theirs.sort_by_key(|child| child.spi_in);
         let mut ours: Vec<_> =
             self.client.children().iter().map(|child| (child.spi_out, child.spi_in)).collect();
@@ -238,8 +215,8 @@ impl World {
         let (encr, integ) = (ours.0.as_bytes(), ours.1.as_bytes());
         let mut seal = SealKey::reference(protection, encr, integ, epoch, &mut self.rng).unwrap();
         let octets = Message { header, payloads, encrypted: None }.seal(&mut seal).unwrap();
-        let datagram = Datagram::new(record.path.local, record.path.peer, octets);
-        let replies = self.gateway.handle(&datagram, self.now);
+        let datagram = Datagram::new(record.path.peer, record.path.local, octets);
+        let replies = self.gateway.deliver(&datagram);
         let [reply] = &replies[..] else { panic!("one reply: {replies:?} {:?}", self.gateway.drops) };
         let open = OpenKey::reference(protection, theirs.0.as_bytes(), theirs.1.as_bytes()).unwrap();
         let message = Message::parse(&reply.octets).unwrap();

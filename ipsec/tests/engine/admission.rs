@@ -48,8 +48,7 @@ fn connected() -> (Lab, Client) {
 
 fn exchange(lab: &mut Lab, client: &mut Client) {
     let sent = lab.sleep(0);
-    let answers = lab.client_handle(client, &sent);
-    lab.settle(client, answers);
+    lab.continue_with(client, &sent);
 }
 
 #[test]
@@ -82,8 +81,7 @@ fn config_change_deletes_only_unadmitted_sas() {
     for (number, (edit, denial, replaced)) in cases.into_iter().enumerate() {
         for takeover in [false, true] {
             let (mut lab, mut client) = connected();
-            let rekey = lab.client_command(&mut client, ClientCommand::RekeyIke);
-            lab.settle(&mut client, rekey);
+            lab.run(&mut client, ClientCommand::RekeyIke);
             let (old, record) = (lab.gateway.clone(), lab.only());
             edit(&mut lab.gateway);
             assert_eq!(
@@ -163,8 +161,7 @@ fn deletes_are_paced_and_a_rekey_or_rollback_meanwhile_is_respected() {
         let client =
             clients.iter_mut().find(|it| it.children()[0].spi_out == record.children[0].spi_in).unwrap();
         for command in [ClientCommand::RekeyChild(client.children()[0].spi_in), ClientCommand::RekeyIke] {
-            let rekey = lab.client_command(client, command);
-            lab.settle(client, rekey);
+            lab.run(client, command);
         }
     }
     for record in lab.records.values().filter(|it| it.phase == Phase::Established) {

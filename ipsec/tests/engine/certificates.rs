@@ -180,8 +180,7 @@ fn certreq_selects_gateway_certificate() {
         let reply = lab.deliver(&first[0]);
         let reported = Message::parse(&reply[0].octets).unwrap().payloads;
         assert_eq!(reported.cert_reqs().next().unwrap().ca_hashes, hash(&corp.root));
-        let auth = lab.client_handle(&mut client, &reply);
-        lab.settle(&mut client, auth);
+        lab.continue_with(&mut client, &reply);
         assert!(client.is_up(), "{:?}", client.ended());
         assert_eq!(
             lab.only().connection,

@@ -7,7 +7,7 @@ use ipsec::wire::{
     Payloads,
 };
 
-use crate::lab::{Lab, client_config, policy};
+use crate::lab::{Lab, client_config, connected, policy};
 use crate::liar;
 
 /// Returns the reply to a client that requests an address and these attributes.
@@ -85,8 +85,7 @@ fn requested_attributes_are_returned() {
 //= test IK-60
 #[test]
 fn version_can_be_requested_in_informational() {
-    let mut lab = Lab::new();
-    let client = lab.connect(client_config("anna"));
+    let (mut lab, client) = connected();
     let version = || ConfigAttribute::ApplicationVersion(vec![]);
     let request = wire::Config::new(ConfigType::CFG_REQUEST, vec![version()]);
     let payloads = Payloads::default().with(request);

@@ -16,7 +16,7 @@ use ipsec::types::{EspSeq, Millis};
 use crate::ca::Key;
 use crate::certificates::{Corp, start};
 use crate::eap;
-use crate::lab::{Lab, aead, client_config, policy};
+use crate::lab::{Lab, aead, client_config, connected, policy};
 
 //= test IK-31
 //= test IK-32
@@ -27,8 +27,7 @@ use crate::lab::{Lab, aead, client_config, policy};
 //= test IK-80
 #[test]
 fn client_connects_with_inner_address() {
-    let mut lab = Lab::new();
-    let client = lab.connect(client_config("anna"));
+    let (lab, client) = connected();
     let record = lab.only();
     assert_eq!(record.inner_addresses, client.addresses());
     assert_eq!(record.children[0].remote_ts[0].to_string(), "10.99.0.1/32", "narrowed to the lease");
@@ -122,8 +121,7 @@ fn flood_from_one_source_does_not_block_others() {
         assert_eq!(lab.drops, [DropReason::Overload; 20]);
         lab.outside = None;
         let mut anna = lab.connect(client_config("anna"));
-        let end = lab.client_command(&mut anna, ClientCommand::Delete);
-        lab.settle(&mut anna, end);
+        lab.run(&mut anna, ClientCommand::Delete);
 
         lab.drops.clear();
         lab.now += HALF_OPEN_MIN_AGE_MS;
@@ -155,8 +153,7 @@ fn single_entry_source_survives_full_table() {
 #[test]
 fn reconnect_keeps_address_and_replaces_old_sa() {
     for initial_contact in [true, false] {
-        let mut lab = Lab::new();
-        let mut old = lab.connect(client_config("anna"));
+        let (mut lab, mut old) = connected();
         let config = ipsec::client::Config { initial_contact, ..client_config("anna") };
         let (mut new, first) = lab.client(config);
         lab.settle(&mut new, first);
@@ -165,7 +162,7 @@ fn reconnect_keeps_address_and_replaces_old_sa() {
         let deletes = lab.sleep(0);
         assert_eq!(deletes.is_empty(), initial_contact || sent_before == lab.sent.len());
         let left: Vec<_> = lab.sent.iter().rev().take(2).cloned().collect();
-        let answers = lab.client_handle(&mut old, &left.iter().map(flip).collect::<Vec<_>>());
+        let answers = lab.client_handle(&mut old, &left.iter().map(Datagram::reversed).collect::<Vec<_>>());
         answers.iter().for_each(|answer| {
             lab.deliver(answer);
         });
@@ -293,8 +290,4 @@ fn address_conflict_retries_are_bounded() {
     let request = bert.timeout(Millis(lab.now), &mut lab.rng).datagrams;
     lab.settle(&mut bert, request);
     assert!(anna.is_up() && bert.is_up() && anna.addresses() != bert.addresses());
-}
-
-fn flip(datagram: &Datagram) -> Datagram {
-    Datagram::new(datagram.peer, datagram.local, datagram.octets.clone())
 }

@@ -1,9 +1,10 @@
 //! EAP-MSCHAPv2: admission, information disclosed on refusal, and owner failure at every step.
 
+use crypto::Secret;
 use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Event, ExchangeResult};
+use ipsec::ike::Event;
 use ipsec::policy::{Auth, Gateway, IdPattern, Identity, User};
 use ipsec::types::MessageId;
 use ipsec::wire::mschapv2::Response;
@@ -55,10 +56,8 @@ fn password_login_commits_only_after_last_request() {
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.events);
     lab.assert_in_sync(&client);
     assert_eq!(lab.only().peer_id, Identity::parse(ANNA), "the user name is normalized");
-    let sent_request = lab.client_command(&mut client, ClientCommand::Liveness);
-    lab.settle(&mut client, sent_request);
-    let sent_request = lab.client_command(&mut client, ClientCommand::RekeyIke);
-    lab.settle(&mut client, sent_request);
+    lab.run(&mut client, ClientCommand::Liveness);
+    lab.run(&mut client, ClientCommand::RekeyIke);
     lab.assert_in_sync(&client);
 }
 
@@ -160,26 +159,11 @@ fn login_survives_takeover_at_every_step() {
     {
         let mut lab = Lab::with(policy(&corp));
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        let mut mirrored = Vec::new();
-        for step in 1..=last {
-            let reply = send(&mut lab, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
-            if step < last || delivered {
-                request = lab.client_handle(&mut client, &reply);
-                continue;
-            }
-            take_over(&mut lab, &mirrored);
-            assert_eq!(send(&mut lab, &request), reply, "request {step} again, to the next owner");
-        }
+        let mut mirrored = mirror_steps(&mut lab, &mut client, &mut request, last, delivered);
         if reversed {
             mirrored.reverse();
         }
-        take_over(&mut lab, &mirrored);
-        lab.settle(&mut client, request);
-        assert!(client.is_up(), "after {last}: {:?} {:?}", client.ended(), lab.drops);
-        lab.assert_in_sync(&client);
-        let init_done = Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Done };
-        assert_eq!(lab.events.iter().filter(|event| **event == init_done).count(), 1, "only one IKE_SA_INIT");
+        finish_at_next_owner(&mut lab, &mut client, request, &mirrored, last);
     }
 }
 
@@ -190,26 +174,61 @@ fn login_survives_step_unknown_to_standby() {
     for last in 2..=REQUESTS {
         let mut lab = Lab::with(policy(&corp));
         let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
-        let mut mirrored = Vec::new();
-        for _ in 1..last {
-            let reply = send(&mut lab, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
-            request = lab.client_handle(&mut client, &reply);
-        }
-        let sent = lab.sent.len();
-        lab.hold = true;
-        send(&mut lab, &request);
-        // Replies before the end of IKE_AUTH may differ between owners (I3).
-        lab.sent.truncate(sent);
-        take_over(&mut lab, &mirrored);
-        lab.hold = false;
-        lab.settle(&mut client, request);
-        assert!(client.is_up(), "after {last}: {:?} {:?}", client.ended(), lab.drops);
-        lab.assert_in_sync(&client);
+        let mirrored = mirror_steps(&mut lab, &mut client, &mut request, last - 1, true);
+        lose_step(&mut lab, &request);
+        finish_at_next_owner(&mut lab, &mut client, request, &mirrored, last);
     }
 }
 
-pub fn take_over(lab: &mut Lab, mirrored: &[crypto::Secret]) {
+/// Runs `steps` exchanges and returns the states that the standby has received. Unless the last reply is `delivered`, the
+/// owner fails, and the next one must repeat that reply. Leaves the client's next request in `request`.
+pub fn mirror_steps(
+    lab: &mut Lab,
+    client: &mut Client,
+    request: &mut Vec<Datagram>,
+    steps: usize,
+    delivered: bool,
+) -> Vec<Secret> {
+    let mut mirrored = Vec::new();
+    for step in 1..=steps {
+        let reply = send(lab, request);
+        mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+        if step < steps || delivered {
+            *request = lab.client_handle(client, &reply);
+            continue;
+        }
+        take_over(lab, &mirrored);
+        assert_eq!(send(lab, request), reply, "request {step} again, to the next owner");
+    }
+    mirrored
+}
+
+/// Lets the owner process a request whose outcome reaches neither the log, the standby nor the client.
+pub fn lose_step(lab: &mut Lab, request: &[Datagram]) {
+    let sent = lab.sent.len();
+    lab.hold = true;
+    send(lab, request);
+    lab.hold = false;
+    // Replies before the end of IKE_AUTH may differ between owners (I3).
+    lab.sent.truncate(sent);
+}
+
+/// Asserts that the client connects to the next owner without starting over.
+pub fn finish_at_next_owner(
+    lab: &mut Lab,
+    client: &mut Client,
+    request: Vec<Datagram>,
+    mirrored: &[Secret],
+    case: impl std::fmt::Debug,
+) {
+    take_over(lab, mirrored);
+    lab.settle(client, request);
+    assert!(client.is_up(), "after {case:?}: {:?} {:?} {:?}", client.ended(), lab.drops, lab.events);
+    lab.assert_in_sync(client);
+    assert_eq!(crate::further::done(lab, ExchangeType::IKE_SA_INIT), 1, "only one IKE_SA_INIT");
+}
+
+pub fn take_over(lab: &mut Lab, mirrored: &[Secret]) {
     lab.take_over();
     for state in mirrored {
         lab.engine(|engine, ctx| engine.import(state, 0, ctx)).expect("exported state can be imported");

@@ -8,7 +8,7 @@ use crypto::mschapv2::PasswordHash;
 use crypto::tls::Version;
 use ipsec::client::{Certificates, Client, ClientCommand, Config, EndReason};
 use ipsec::datagram::Datagram;
-use ipsec::ike::{Event, ExchangeResult};
+use ipsec::ike::Event;
 use ipsec::limits::{EAP_ROUNDS_MAX, EAP_TLS_LEN_MAX, EAP_TLS_PER_SEGMENT, HALF_OPEN_BEFORE_COOKIE};
 use ipsec::policy::{Auth, Gateway, IdKind, IdPattern, Identity, User};
 use ipsec::types::MessageId;
@@ -17,7 +17,7 @@ use ipsec::wire::{Eap, EapCode, EapType, ExchangeType, NotifyType, Payloads};
 
 use crate::ca::{Ca, Issued, Key};
 use crate::certificates::{Corp, credential, start, trusting};
-use crate::eap::{ANNA, PASSWORD, send, take_over};
+use crate::eap::{ANNA, PASSWORD, finish_at_next_owner, lose_step, mirror_steps, send};
 use crate::lab::{Lab, client_config};
 use crate::liar;
 
@@ -65,8 +65,7 @@ fn tls_login_commits_only_after_last_request() {
             assert!(client.is_up(), "{version:?}: {:?} {:?}", client.ended(), lab.events);
             lab.assert_in_sync(&client);
             assert_eq!(lab.only().peer_id, Identity::parse(ANNA));
-            let requested = lab.client_command(&mut client, ClientCommand::RekeyIke);
-            lab.settle(&mut client, requested);
+            lab.run(&mut client, ClientCommand::RekeyIke);
             lab.assert_in_sync(&client);
         }
     }
@@ -81,32 +80,12 @@ fn handshake_survives_takeover_at_every_step() {
         for (last, delivered) in (1..).flat_map(|last| [(last, true), (last, false)]) {
             let mut lab = Lab::with(policy(&corp));
             let (mut client, mut request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, version, false));
-            let mut mirrored = Vec::new();
-            for step in 1..=last {
-                let reply = send(&mut lab, &request);
-                mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
-                if step < last || delivered {
-                    request = lab.client_handle(&mut client, &reply);
-                    continue;
-                }
-                take_over(&mut lab, &mirrored);
-                assert_eq!(send(&mut lab, &request), reply, "request {step} again, to the next owner");
-            }
+            let mirrored = mirror_steps(&mut lab, &mut client, &mut request, last, delivered);
             if client.is_up() {
                 assert_eq!(last, 8, "steps");
                 break;
             }
-            take_over(&mut lab, &mirrored);
-            lab.settle(&mut client, request);
-            assert!(client.is_up(), "{version:?} after {last}: {:?} {:?}", client.ended(), lab.events);
-            lab.assert_in_sync(&client);
-            let init_done =
-                Event::Exchange { exchange: ExchangeType::IKE_SA_INIT, result: ExchangeResult::Done };
-            assert_eq!(
-                lab.events.iter().filter(|event| **event == init_done).count(),
-                1,
-                "only one IKE_SA_INIT"
-            );
+            finish_at_next_owner(&mut lab, &mut client, request, &mirrored, (version, last));
         }
     }
 }
@@ -136,24 +115,12 @@ fn handshake_survives_step_unknown_to_standby() {
         for last in 2.. {
             let mut lab = Lab::with(policy(&corp));
             let (mut client, mut request) = log_in(&mut lab, corp.anna(Key::P256), (ANNA, version, false));
-            let mut mirrored = Vec::new();
-            for _ in 1..last {
-                let reply = send(&mut lab, &request);
-                mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
-                request = lab.client_handle(&mut client, &reply);
-            }
+            let mirrored = mirror_steps(&mut lab, &mut client, &mut request, last - 1, true);
             if client.is_up() {
                 break;
             }
-            let sent = lab.sent.len();
-            lab.hold = true;
-            send(&mut lab, &request);
-            // Replies before the end of IKE_AUTH may differ between owners (I3).
-            lab.sent.truncate(sent);
-            take_over(&mut lab, &mirrored);
-            lab.hold = false;
-            lab.settle(&mut client, request);
-            assert!(client.is_up(), "{version:?} after {last}: {:?} {:?}", client.ended(), lab.events);
+            lose_step(&mut lab, &request);
+            finish_at_next_owner(&mut lab, &mut client, request, &mirrored, (version, last));
         }
     }
 }
@@ -317,8 +284,7 @@ fn eap_only_requires_both_sides() {
                 (expected, expected),
                 "{what}"
             );
-            let request = lab.client_handle(&mut client, &reply);
-            lab.settle(&mut client, request);
+            lab.continue_with(&mut client, &reply);
             assert!(client.is_up(), "{what}: {:?} {:?}", client.ended(), lab.events);
             lab.assert_in_sync(&client);
         }

@@ -12,11 +12,11 @@ use ipsec::wire::{ExchangeType, Message, Notify, NotifyType, PayloadType, Payloa
 
 use crate::ca::Key;
 use crate::certificates::{Corp, start};
-use crate::eap::{ANNA, PASSWORD, send, take_over};
+use crate::eap::{ANNA, PASSWORD, finish_at_next_owner, mirror_steps, send};
 use crate::lab::{Lab, client_config, policy};
 use crate::liar;
 use crate::rekey::collide;
-use crate::start::{Sites, reversed};
+use crate::start::Sites;
 
 /// Returns three exchanges: some that fit into one packet, one that does not, and a gap in their numbers.
 fn three() -> AdditionalKe {
@@ -69,7 +69,7 @@ fn connected(additional: AdditionalKe) -> (Lab, Client) {
     (lab, client)
 }
 
-fn done(lab: &Lab, exchange: ExchangeType) -> usize {
+pub fn done(lab: &Lab, exchange: ExchangeType) -> usize {
     let event = Event::Exchange { exchange, result: ExchangeResult::Done };
     lab.events.iter().filter(|received| **received == event).count()
 }
@@ -93,8 +93,7 @@ fn up_to_seven_exchanges_precede_ike_auth() {
         assert_eq!(done(&lab, ExchangeType::IKE_INTERMEDIATE), count);
         assert!(record.children[0].suite.additional.is_none(), "the first Child SA has no key exchange");
         lab.assert_in_sync(&client);
-        let sent = lab.client_command(&mut client, client::ClientCommand::Liveness);
-        lab.settle(&mut client, sent);
+        lab.run(&mut client, client::ClientCommand::Liveness);
     }
 }
 
@@ -139,8 +138,7 @@ fn peer_without_additional_ke_connects_normally() {
     let reply = lab.deliver(&first[0]);
     let payloads = Message::parse(&reply[0].octets).unwrap().payloads;
     assert!(!payloads.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED), "{payloads:?}");
-    let auth = lab.client_handle(&mut client, &reply);
-    lab.settle(&mut client, auth);
+    lab.continue_with(&mut client, &reply);
     assert!(lab.only().suite.additional.is_none());
 
     let own = [PayloadType::SA, PayloadType::KE, PayloadType::NONCE].map(PayloadSlot::Own);
@@ -160,25 +158,11 @@ fn intermediate_survives_takeover_at_every_step() {
     for (last, delivered, reversed) in (1..=4).flat_map(|last| [(last, true, true), (last, false, false)]) {
         let mut lab = Lab::with(gateway.clone());
         let (mut client, mut request) = lab.client(proposing(&gateway));
-        let mut mirrored = Vec::new();
-        for step in 1..=last {
-            let reply = send(&mut lab, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
-            if step < last || delivered {
-                request = lab.client_handle(&mut client, &reply);
-                continue;
-            }
-            take_over(&mut lab, &mirrored);
-            assert_eq!(send(&mut lab, &request), reply, "request {step} again, to the next owner");
-        }
+        let mut mirrored = mirror_steps(&mut lab, &mut client, &mut request, last, delivered);
         if reversed {
             mirrored.reverse();
         }
-        take_over(&mut lab, &mirrored);
-        lab.settle(&mut client, request);
-        assert!(client.is_up(), "after {last}: {:?} {:?}", client.ended(), lab.drops);
-        lab.assert_in_sync(&client);
-        assert_eq!(done(&lab, ExchangeType::IKE_SA_INIT), 1, "only one IKE_SA_INIT");
+        finish_at_next_owner(&mut lab, &mut client, request, &mirrored, last);
     }
 }
 
@@ -189,17 +173,9 @@ fn intermediate_survives_step_unknown_to_standby() {
     for last in 2..=4 {
         let mut lab = Lab::with(gateway.clone());
         let (mut client, mut request) = lab.client(proposing(&gateway));
-        let mut mirrored = Vec::new();
-        for _ in 1..last {
-            let reply = send(&mut lab, &request);
-            mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
-            request = lab.client_handle(&mut client, &reply);
-        }
+        let mirrored = mirror_steps(&mut lab, &mut client, &mut request, last - 1, true);
         send(&mut lab, &request);
-        take_over(&mut lab, &mirrored);
-        lab.settle(&mut client, request);
-        assert!(client.is_up(), "after {last}: {:?} {:?}", client.ended(), lab.drops);
-        lab.assert_in_sync(&client);
+        finish_at_next_owner(&mut lab, &mut client, request, &mirrored, last);
     }
 }
 
@@ -369,8 +345,7 @@ fn abandoned_follow_up_state_expires() {
         let refused = send(&mut lab, &late);
         let received = liar::open(&client, &refused[0]);
         assert!(received.has_notify(NotifyType::STATE_NOT_FOUND), "{received:?}");
-        let rest = lab.client_handle(&mut client, &refused);
-        lab.settle(&mut client, rest);
+        lab.continue_with(&mut client, &refused);
         catch_up(&mut lab, &mut client);
         lab.assert_in_sync(&client);
         let retry = rekey(&mut lab, &mut client, false, ike);
@@ -409,8 +384,7 @@ fn state_not_found_retries_rekey() {
         assert!(lab.deliver(&answer).is_empty());
         assert_eq!(lab.only().spi, record.spi, "nothing has changed");
         let again = lab.sleep(limits::TEMPORARY_FAILURE_WAIT_MS);
-        let answers = lab.client_handle(&mut client, &again);
-        lab.settle(&mut client, answers);
+        lab.continue_with(&mut client, &again);
         lab.assert_in_sync(&client);
         let now = (lab.only().spi != record.spi, lab.only().children[0].spi_in != record.children[0].spi_in);
         assert_eq!(now, (ike, !ike));
@@ -453,8 +427,8 @@ fn initiator_performs_additional_key_exchanges() {
         let mut to_paris = sites.lyon.sleep(0);
         for _ in 0..dies_at {
             let answers: Vec<Datagram> =
-                to_paris.iter().flat_map(|datagram| sites.paris.deliver(&reversed(datagram))).collect();
-            to_paris = answers.iter().flat_map(|datagram| sites.lyon.deliver(&reversed(datagram))).collect();
+                to_paris.iter().flat_map(|datagram| sites.paris.deliver(&datagram.reversed())).collect();
+            to_paris = answers.iter().flat_map(|datagram| sites.lyon.deliver(&datagram.reversed())).collect();
         }
         sites.lyon.take_over();
         sites.pass_in_steps(15_000);
@@ -471,8 +445,8 @@ fn initiator_performs_additional_key_exchanges() {
     assert!(sites.lyon.only().suite.additional.is_none());
     let mut sites = Sites::with(Start::Always, Start::None, both);
     let first = sites.lyon.sleep(0);
-    let answer = sites.paris.deliver(&reversed(&first[0]));
-    let lost = sites.lyon.deliver(&reversed(&answer[0]));
+    let answer = sites.paris.deliver(&first[0].reversed());
+    let lost = sites.lyon.deliver(&answer[0].reversed());
     assert_eq!(sites.lyon.sleep(limits::RETRANSMIT_FIRST_MS), lost, "the same octets");
     sites.pass_in_steps(15_000);
     sites.assert_one();

@@ -27,6 +27,7 @@ use ipsec::wire::{ExchangeType, Header};
 
 pub const GATEWAY: &str = "192.0.2.1";
 pub const CLIENT: &str = "198.51.100.7";
+pub const PSK: &[u8] = b"a long shared secret";
 
 pub struct Lab {
     pub gateway: Gateway,
@@ -159,7 +160,7 @@ pub fn policy() -> Gateway {
         secrets: vec![SharedSecret {
             name: "all".into(),
             ids: vec![IdPattern("*".into())],
-            psk: Secret::from(b"a long shared secret".to_vec()),
+            psk: Secret::from_slice(PSK),
         }],
         ppks: vec![],
         users: vec![],
@@ -169,30 +170,20 @@ pub fn policy() -> Gateway {
 }
 
 pub fn client_config(name: &str) -> client::Config {
-    let address = |ip: &str, port: u16| SocketAddr::new(ip.parse().unwrap(), port);
-    let gateway = policy();
-    let connection = &gateway.connections[0];
+    let (local, gateway, id) =
+        (CLIENT.parse().unwrap(), GATEWAY.parse().unwrap(), format!("{name}@example.org"));
     client::Config {
-        local: address(CLIENT, 500),
-        gateway: address(GATEWAY, 500),
-        local_nat_t: address(CLIENT, 4500),
-        gateway_nat_t: address(GATEWAY, 4500),
-        local_id: Identity::parse(&format!("{name}@example.org")),
         gateway_id: Some(Identity::parse("gw.example.org")),
-        psk: Secret::from(b"a long shared secret".to_vec()),
-        ppk: None,
-        ike: connection.ike.clone(),
-        esp: connection.children[0].esp.clone(),
-        ask_ip4: true,
-        ask_ip6: false,
-        local_ts: vec![],
-        remote_ts: vec![Selector::network(net("0.0.0.0/0"))],
-        encapsulate: true,
-        initial_contact: false,
-        retransmit: client::Retransmit::default(),
-        dpd_ms: 0,
-        dialect: client::Dialect::default(),
+        ike: policy().connections.remove(0).ike,
+        ..client::Config::new(local, gateway, &id, PSK, Cipher::AesGcm128, net("0.0.0.0/0"))
     }
+}
+
+/// Returns a gateway with the default policy, and a client that is connected to it.
+pub fn connected() -> (Lab, Client) {
+    let mut lab = Lab::new();
+    let client = lab.connect(client_config("anna"));
+    (lab, client)
 }
 
 impl Lab {
@@ -275,7 +266,7 @@ impl Lab {
 
     /// Delivers a client's datagram to the gateway, and returns the datagrams that the gateway sends.
     pub fn deliver(&mut self, datagram: &Datagram) -> Vec<Datagram> {
-        let mut arrived = reversed(datagram);
+        let mut arrived = datagram.reversed();
         self.outside.into_iter().for_each(|ip| arrived.peer.set_ip(ip));
         let action = self.engine(|endpoint, ctx| endpoint.handle(&arrived, ctx));
         self.execute(action)
@@ -360,7 +351,7 @@ impl Lab {
 
     fn send(&mut self, datagrams: Vec<Datagram>) -> Vec<Datagram> {
         self.sent.extend(datagrams.clone());
-        datagrams.iter().map(reversed).collect()
+        datagrams.iter().map(Datagram::reversed).collect()
     }
 
     /// Advances the time, and returns the datagrams that the gateway's timers send.
@@ -423,6 +414,18 @@ impl Lab {
         let (accepted, output) = client.command(command, Millis(self.now), &mut self.rng);
         assert!(accepted);
         output.datagrams
+    }
+
+    /// Passes a command to the client, and settles.
+    pub fn run(&mut self, client: &mut Client, command: client::ClientCommand) {
+        let request = self.client_command(client, command);
+        self.settle(client, request);
+    }
+
+    /// Delivers datagrams to the client, and settles.
+    pub fn continue_with(&mut self, client: &mut Client, to_client: &[Datagram]) {
+        let to_gateway = self.client_handle(client, to_client);
+        self.settle(client, to_gateway);
     }
 
     /// Returns the only established IKE SA.
@@ -495,8 +498,4 @@ impl Drop for Lab {
             assert_eq!(*known, datagram.octets.as_slice(), "repeated IV (I1): {header:?}");
         }
     }
-}
-
-fn reversed(datagram: &Datagram) -> Datagram {
-    Datagram::new(datagram.peer, datagram.local, datagram.octets.clone())
 }

@@ -50,8 +50,7 @@ fn legacy_client_connects_and_rekeys_if_configured() {
             [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
         {
             let request = lab.command(command);
-            let answers = lab.client_handle(&mut client, &request);
-            lab.settle(&mut client, answers);
+            lab.continue_with(&mut client, &request);
             lab.assert_in_sync(&client);
         }
     }
@@ -80,8 +79,7 @@ fn modern_suites_are_preferred_to_legacy() {
             [SaCommand::RekeyChild(record.spi, record.children[0].spi_in), SaCommand::RekeyIke(record.spi)]
         {
             let request = lab.command(command);
-            let answers = lab.client_handle(&mut client, &request);
-            lab.settle(&mut client, answers);
+            lab.continue_with(&mut client, &request);
         }
     }
 }

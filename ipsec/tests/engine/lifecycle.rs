@@ -5,17 +5,15 @@ use ipsec::ike::{Action, Event, SaCommand};
 use ipsec::record::{CloseReason, Path, Phase};
 use ipsec::types::Millis;
 
-use crate::lab::{Lab, client_config};
+use crate::lab::connected;
 
 //= test IK-84
 //= test IK-86
 #[test]
 fn peer_deletes_child_and_ike_sa() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let child = client.children()[0].spi_in;
-    let sent = lab.client_command(&mut client, client::ClientCommand::DeleteChild(child));
-    lab.settle(&mut client, sent);
+    lab.run(&mut client, client::ClientCommand::DeleteChild(child));
     assert!(lab.only().children.is_empty() && client.children().is_empty());
 
     let sent = lab.client_command(&mut client, client::ClientCommand::Delete);
@@ -30,17 +28,14 @@ fn peer_deletes_child_and_ike_sa() {
 //= test IK-86
 #[test]
 fn gateway_deletes_child_and_ike_sa() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
     let sent = lab.command(SaCommand::TerminateChild(ike, child));
-    let answers = lab.client_handle(&mut client, &sent);
-    lab.settle(&mut client, answers);
+    lab.continue_with(&mut client, &sent);
     assert!(lab.only().children.is_empty() && client.children().is_empty());
 
     let sent = lab.command(SaCommand::Terminate(ike));
-    let answers = lab.client_handle(&mut client, &sent);
-    lab.settle(&mut client, answers);
+    lab.continue_with(&mut client, &sent);
     assert!(lab.records.is_empty());
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
     assert!(lab.events.iter().any(|event| matches!(event, Event::Down { why: CloseReason::Terminated, .. })));
@@ -49,8 +44,7 @@ fn gateway_deletes_child_and_ike_sa() {
 //= test IK-76
 #[test]
 fn simultaneous_deletes_complete() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let (ike, child) = (lab.only().spi, lab.only().children[0].spi_in);
     let ours = lab.command(SaCommand::TerminateChild(ike, child));
     let theirs_spi = client.children()[0].spi_in;
@@ -67,8 +61,7 @@ fn simultaneous_deletes_complete() {
 //= test IK-87
 #[test]
 fn unanswered_liveness_check_removes_sa() {
-    let mut lab = Lab::new();
-    let client = lab.connect(client_config("anna"));
+    let (mut lab, client) = connected();
     assert!(lab.sleep(29_000).is_empty());
     let sent = lab.sleep(2_000);
     assert_eq!(sent.len(), 1);
@@ -87,8 +80,7 @@ fn unanswered_liveness_check_removes_sa() {
 //= test IK-87
 #[test]
 fn inbound_traffic_suppresses_liveness_checks() {
-    let mut lab = Lab::new();
-    let _client = lab.connect(client_config("anna"));
+    let (mut lab, _client) = connected();
     let child = lab.only().children[0].spi_in;
     for _ in 0..10 {
         lab.last_inbound.insert(child, Millis(lab.now));
@@ -99,13 +91,11 @@ fn inbound_traffic_suppresses_liveness_checks() {
 
 #[test]
 fn removed_connection_closes_its_sas() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     lab.gateway.connections.clear();
     lab.engine(|endpoint, ctx| endpoint.reconfigured(ctx));
     let sent = lab.sleep(0);
-    let answers = lab.client_handle(&mut client, &sent);
-    lab.settle(&mut client, answers);
+    lab.continue_with(&mut client, &sent);
     assert!(lab.records.is_empty());
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
 }
@@ -113,8 +103,7 @@ fn removed_connection_closes_its_sas() {
 //= test IK-99
 #[test]
 fn a_new_nat_mapping_is_followed_and_replicated() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let mut sent = lab.client_command(&mut client, client::ClientCommand::Liveness);
     sent[0].local.set_port(61_000);
     let reply = lab.deliver(&sent[0]);
@@ -126,8 +115,7 @@ fn a_new_nat_mapping_is_followed_and_replicated() {
 //= test CL-35
 #[test]
 fn nat_rebinding_during_commit_is_replicated_afterwards() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let (spi, path) = (lab.only().spi, lab.only().path);
     let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
     lab.hold = true;
@@ -144,16 +132,14 @@ fn nat_rebinding_during_commit_is_replicated_afterwards() {
 /// An outstanding request blocks the Delete, but the tunnel is closed anyway.
 #[test]
 fn terminate_closes_sa_with_request_outstanding() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let old = lab.only();
     let sent = lab.command(SaCommand::RekeyIke(old.spi));
     assert!(lab.command(SaCommand::Terminate(old.spi)).is_empty(), "the window of our requests is one");
     let closing = lab.records[&old.spi].clone();
     assert_eq!((closing.phase, closing.children.len()), (Phase::Closing { why: CloseReason::Terminated }, 0));
     // The peer finally responds, and gets the Delete.
-    let answers = lab.client_handle(&mut client, &sent);
-    lab.settle(&mut client, answers);
+    lab.continue_with(&mut client, &sent);
     assert_eq!(client.ended(), Some(EndReason::GatewayDeleted));
     for _ in 0..120 {
         lab.sleep(1_000);
@@ -164,8 +150,7 @@ fn terminate_closes_sa_with_request_outstanding() {
 /// If a command's change is rejected, for example without a leader, the command is retried later.
 #[test]
 fn command_is_retried_after_rejected_commit() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     for command in [SaCommand::RekeyChild, SaCommand::TerminateChild] {
         let record = lab.only();
         let child = record.children[0].spi_in;
@@ -174,8 +159,7 @@ fn command_is_retried_after_rejected_commit() {
         assert!(matches!(decided, Some(Action::Commit(_))), "{decided:?}");
         lab.engine(|endpoint, ctx| endpoint.refused(record.spi, ctx));
         let sent = lab.sleep(10_000);
-        let answers = lab.client_handle(&mut client, &sent);
-        lab.settle(&mut client, answers);
+        lab.continue_with(&mut client, &sent);
         assert!(lab.only().child(child).is_none(), "{:?} was lost", command(record.spi, child));
     }
 }

@@ -14,7 +14,7 @@ use ipsec::wire::{ExchangeType, Notify, NotifyType, Payloads};
 
 use crate::ca::Key;
 use crate::certificates::{Corp, start};
-use crate::lab::{CLIENT, GATEWAY, Lab, client_config, policy};
+use crate::lab::{CLIENT, GATEWAY, Lab, client_config, connected, policy};
 use crate::{eap, liar};
 
 /// The client's second and third addresses.
@@ -108,8 +108,7 @@ fn mobike_and_additional_addresses_are_announced_on_request() {
             assert_eq!(lab.only().mobility.is_some(), announced);
         }
     }
-    let mut lab = Lab::new();
-    let mut fixed = lab.connect(client_config("anna"));
+    let (mut lab, mut fixed) = connected();
     let (taken, _) = fixed.command(ClientCommand::Move(at(SECOND_ADDRESS)), Millis(lab.now), &mut lab.rng);
     assert!(!taken, "a client without MOBIKE cannot move");
 }

@@ -74,8 +74,7 @@ fn ppk_admission_follows_both_policies() {
             continue;
         }
         lab.assert_in_sync(&client);
-        let request = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
-        lab.settle(&mut client, request);
+        lab.run(&mut client, client::ClientCommand::RekeyIke);
         lab.assert_in_sync(&client);
     }
 }

@@ -108,8 +108,7 @@ fn access_accept_admits_user_with_granted_attributes() {
         }
     }
 
-    let sent = lab.client_command(&mut client, ClientCommand::RekeyIke);
-    lab.settle(&mut client, sent);
+    lab.run(&mut client, ClientCommand::RekeyIke);
     assert_eq!(lab.only().session, Some(session), "the new IKE SA inherits the session");
     assert!(lab.only().spi != record.spi);
 }
@@ -221,8 +220,7 @@ fn session_timeout_closes_sa() {
     assert_eq!(lab.only().session.as_ref().and_then(|it| it.until), Some(Millis(1_700_000_101_000)));
     lab.gateway.connections[0].dpd_ms = 0;
     assert!(lab.sleep(99_000).is_empty());
-    let sent = lab.client_command(&mut client, ClientCommand::RekeyIke);
-    lab.settle(&mut client, sent);
+    lab.run(&mut client, ClientCommand::RekeyIke);
     lab.take_over();
     let spi = lab.only().spi;
     assert!(!lab.sleep(1_001).is_empty(), "the timeout survives a rekey and a takeover");

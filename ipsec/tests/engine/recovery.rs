@@ -17,7 +17,7 @@ use ipsec::record::{CloseReason, IkeRecord, Path, Phase};
 use ipsec::types::{Epoch, Millis, Spi};
 use ipsec::wire::{ExchangeType, Header};
 
-use crate::lab::{Lab, client_config};
+use crate::lab::{Lab, client_config, connected};
 use crate::start::Sites;
 
 /// The `dpd_ms` of the lab's policy.
@@ -42,12 +42,6 @@ fn restore(lab: &mut Lab, Backup(records, epoch): &Backup) {
     lab.take_over();
 }
 
-fn connected() -> (Lab, Client) {
-    let mut lab = Lab::new();
-    let client = lab.connect(client_config("anna"));
-    (lab, client)
-}
-
 /// Runs `count` liveness checks of the gateway. Returns the client's responses.
 fn liveness_checks(lab: &mut Lab, client: &mut Client, count: u32) -> Vec<Datagram> {
     let mut recorded = Vec::new();
@@ -70,8 +64,7 @@ fn run(lab: &mut Lab, mut client: Option<&mut Client>, millis: u64) {
         let next = lab.engine(|endpoint, _| endpoint.next_timeout());
         assert!(next.is_none_or(|next| next.0 > lab.now), "the engine would spin");
         if let Some(client) = client.as_deref_mut() {
-            let responses = lab.client_handle(client, &sent);
-            lab.settle(client, responses);
+            lab.continue_with(client, &sent);
         }
     }
     lab.now = end;
@@ -244,8 +237,7 @@ fn deletes_the_ike_sa_if_the_peer_refuses_the_child_and_a_new_one() {
     let (mut lab, mut client) = connected();
     let backup = back_up(&mut lab);
     let child = client.children()[0].spi_in;
-    let request = lab.client_command(&mut client, client::ClientCommand::RekeyChild(child));
-    lab.settle(&mut client, request);
+    lab.run(&mut client, client::ClientCommand::RekeyChild(child));
     restore(&mut lab, &backup);
     run(&mut lab, Some(&mut client), 0);
     assert_eq!(failures(&lab), ["the peer refuses to replace a child SA"]);
@@ -292,8 +284,7 @@ fn a_replaced_sa_is_removed_and_its_successor_recovered() {
     let response = lab.deliver(&request[0]);
     let backup = back_up(&mut lab);
     assert_eq!(backup.0.len(), 2);
-    let delete = lab.client_handle(&mut client, &response);
-    lab.settle(&mut client, delete);
+    lab.continue_with(&mut client, &response);
     restore(&mut lab, &backup);
     run(&mut lab, Some(&mut client), CLOSING_TIMEOUT_MS);
     assert_recovered(&lab, &client);
@@ -339,8 +330,7 @@ fn a_planned_move_waits_for_a_rekey_and_starts_none() {
         let rekey = if rekey_sent { lab.sleep(0) } else { Vec::new() };
         lab.engine(|endpoint, ctx| endpoint.pause_recovery(ctx));
         assert_eq!(lab.engine(|endpoint, _| endpoint.is_rekeying_stale()), rekey_sent);
-        let response = lab.client_handle(&mut client, &rekey);
-        lab.settle(&mut client, response);
+        lab.continue_with(&mut client, &rekey);
         assert!(!lab.engine(|endpoint, _| endpoint.is_rekeying_stale()));
         assert_eq!(lab.stale.ike.contains(&lab.only().spi), !rekey_sent);
         lab.take_over();
@@ -447,13 +437,13 @@ fn initiated_connection_restarts_with_initial_contact() {
 fn a_connecting_sa_is_removed_and_started_again() {
     let mut sites = Sites::new(Start::Always, Start::None);
     let init = sites.lyon.sleep(0);
-    let response = sites.paris.deliver(&crate::start::reversed(&init[0]));
-    let auth = sites.lyon.deliver(&crate::start::reversed(&response[0]));
+    let response = sites.paris.deliver(&init[0].reversed());
+    let auth = sites.lyon.deliver(&response[0].reversed());
     let backup = back_up(&mut sites.lyon);
     assert!(backup.0.values().all(|record| record.phase == Phase::Connecting) && backup.0.len() == 1);
-    let recorded = sites.paris.deliver(&crate::start::reversed(&auth[0]));
+    let recorded = sites.paris.deliver(&auth[0].reversed());
     restore(&mut sites.lyon, &backup);
-    sites.lyon.deliver(&crate::start::reversed(&recorded[0]));
+    sites.lyon.deliver(&recorded[0].reversed());
     assert_eq!((&sites.lyon.drops[..], &sites.lyon.records), (&[DropReason::Stale][..], &backup.0));
     sites.pass_in_steps(3_000);
     assert_eq!(failures(&sites.lyon), ["IKE_AUTH was not complete"]);

@@ -5,13 +5,7 @@ use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
 use ipsec::ike::SaCommand;
 
-use crate::lab::{Lab, client_config, policy};
-
-fn connected() -> (Lab, Client) {
-    let mut lab = Lab::new();
-    let client = lab.connect(client_config("anna"));
-    (lab, client)
-}
+use crate::lab::{Lab, client_config, connected, policy};
 
 //= test IK-69
 //= test IK-71
@@ -59,8 +53,7 @@ fn child_rekey_uses_configured_pfs_group() {
     assert_eq!(lab.only().children[0].suite.group, None, "IKE_AUTH carries no key exchange");
     let record = lab.only();
     let request = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
-    let answers = lab.client_handle(&mut client, &request);
-    lab.settle(&mut client, answers);
+    lab.continue_with(&mut client, &request);
     assert_eq!(lab.only().children[0].suite.group, Some(Group::Curve25519));
     lab.assert_in_sync(&client);
 }
@@ -159,8 +152,7 @@ fn lifetimes_trigger_rekeys() {
     let mut children = vec![child];
     for _ in 0..80 {
         let request = lab.sleep(60_000);
-        let answers = lab.client_handle(&mut client, &request);
-        lab.settle(&mut client, answers);
+        lab.continue_with(&mut client, &request);
         children.push(lab.only().children[0].spi_in);
     }
     children.dedup();
@@ -178,8 +170,7 @@ fn rekey_of_deleted_child_leaves_no_child() {
     let ours = lab.command(SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
     let late_answer = lab.client_handle(&mut client, &ours);
     let old = client.children()[0].spi_in;
-    let delete = lab.client_command(&mut client, client::ClientCommand::DeleteChild(old));
-    lab.settle(&mut client, delete);
+    lab.run(&mut client, client::ClientCommand::DeleteChild(old));
     assert!(lab.only().children.is_empty());
     lab.settle(&mut client, late_answer);
     assert!(

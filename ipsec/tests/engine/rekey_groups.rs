@@ -40,8 +40,7 @@ fn ike_rekey(lab: &Lab) -> SaCommand {
 
 fn run(lab: &mut Lab, client: &mut Client, command: fn(&Lab) -> SaCommand) {
     let request = lab.command(command(lab));
-    let answer = lab.client_handle(client, &request);
-    lab.settle(client, answer);
+    lab.continue_with(client, &request);
 }
 
 /// Answers our request with an error in the client's name. Returns what we send next without waiting.
@@ -104,8 +103,7 @@ fn new_owner_continues_at_each_step_of_the_group_negotiation() {
             request = lab.sleep(0);
         }
         lab.take_over();
-        let answer = lab.client_handle(&mut client, &request);
-        lab.settle(&mut client, answer);
+        lab.continue_with(&mut client, &request);
         assert_eq!(lab.only().children[0].suite.group, Some(Group::Ecp256), "step {step}");
         lab.assert_in_sync(&client);
     }
@@ -195,8 +193,7 @@ fn failed_rekeys_are_reported_in_both_roles() {
     lab.events.clear();
     let theirs = client.children()[0].spi_in;
     for command in [client::ClientCommand::RekeyChild(theirs), client::ClientCommand::RekeyIke] {
-        let request = lab.client_command(&mut client, command);
-        lab.settle(&mut client, request);
+        lab.run(&mut client, command);
     }
     let refused = RekeyFailure::RefusedByUs(no_proposal);
     assert_eq!(failures(&lab), [(true, refused), (false, refused)]);

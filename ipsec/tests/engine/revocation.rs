@@ -12,7 +12,7 @@ use ipsec::wire::NotifyType;
 
 use crate::ca::{Ca, Key};
 use crate::certificates::{credential, start, trusting};
-use crate::lab::{Lab, client_config, policy};
+use crate::lab::{Lab, client_config, connected, policy};
 
 /// The lab's UTC time when its monotonic clock is zero.
 const EPOCH_S: u64 = 1_700_000_000;
@@ -56,8 +56,7 @@ fn check(lab: &mut Lab, client: &mut Client) -> u32 {
         rounds += 1;
     }
     let sent = lab.sleep(0);
-    let answers = lab.client_handle(client, &sent);
-    lab.settle(client, answers);
+    lab.continue_with(client, &sent);
     rounds
 }
 
@@ -83,8 +82,7 @@ fn revoked_peer_is_disconnected_and_refused() {
     assert!(anna.is_up(), "its certificate is not revoked yet");
 
     // The certification path survives a rekey and a takeover.
-    let rekey = lab.client_command(&mut anna, ClientCommand::RekeyIke);
-    lab.settle(&mut anna, rekey);
+    lab.run(&mut anna, ClientCommand::RekeyIke);
     lab.take_over();
     corp.revoke(&lab, &[5, 7], 2);
     check(&mut lab, &mut anna);
@@ -157,8 +155,7 @@ fn removing_ca_disconnects_its_peers() {
     check(&mut lab, &mut anna);
     assert_eq!(downs(&lab), [CloseReason::Distrusted]);
 
-    let mut lab = Lab::new();
-    let mut by_key = lab.connect(client_config("anna"));
+    let (mut lab, mut by_key) = connected();
     lab.gateway.connections[0].remote_auth = Auth::Certificate(trusting(&other_ca));
     check(&mut lab, &mut by_key);
     assert!(by_key.is_up());

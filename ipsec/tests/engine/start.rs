@@ -73,10 +73,10 @@ impl Sites {
             }
             let (for_paris, for_lyon) = (std::mem::take(&mut to_paris), std::mem::take(&mut to_lyon));
             for datagram in for_paris {
-                to_lyon.extend(self.paris.deliver(&reversed(&self.translated(datagram))));
+                to_lyon.extend(self.paris.deliver(&self.translated(datagram).reversed()));
             }
             for datagram in for_lyon {
-                to_paris.extend(self.lyon.deliver(&reversed(&self.translated(datagram))));
+                to_paris.extend(self.lyon.deliver(&self.translated(datagram).reversed()));
             }
             to_paris.extend(self.lyon.sleep(0));
             to_lyon.extend(self.paris.sleep(0));
@@ -123,11 +123,6 @@ impl Sites {
         };
         self.lyon.events.iter().filter_map(failure).collect()
     }
-}
-
-/// Swaps the addresses. `Lab` returns datagrams as the receiver sees them, but takes them as the sender sees them.
-pub fn reversed(datagram: &Datagram) -> Datagram {
-    Datagram::new(datagram.peer, datagram.local, datagram.octets.clone())
 }
 
 //= test IK-42
@@ -319,21 +314,21 @@ fn takeover_during_initiation_yields_one_sa() {
     for moment in 0..4 {
         let mut sites = Sites::new(Start::Always, Start::None);
         let first = sites.lyon.sleep(0);
-        let answer = sites.paris.deliver(&reversed(&first[0]));
+        let answer = sites.paris.deliver(&first[0].reversed());
         let mut request = Vec::new();
         match moment {
             0 => {}
             1 => {
                 // Decided, and lost before it was committed.
                 sites.lyon.hold = true;
-                assert!(sites.lyon.deliver(&reversed(&answer[0])).is_empty());
+                assert!(sites.lyon.deliver(&answer[0].reversed()).is_empty());
                 sites.lyon.hold = false;
             }
             _ => {
-                request = sites.lyon.deliver(&reversed(&answer[0]));
+                request = sites.lyon.deliver(&answer[0].reversed());
                 assert_eq!(sites.lyon.records.values().next().unwrap().phase, Phase::Connecting);
                 if moment == 3 {
-                    sites.paris.deliver(&reversed(&request[0]));
+                    sites.paris.deliver(&request[0].reversed());
                     assert_eq!(sites.paris.records.len(), 1);
                 }
             }
@@ -342,8 +337,8 @@ fn takeover_during_initiation_yields_one_sa() {
         if moment > 1 {
             let again = sites.lyon.sleep(limits::RETRANSMIT_FIRST_MS);
             assert_eq!(again, request, "the same octets");
-            let auth_response = sites.paris.deliver(&reversed(&again[0]));
-            sites.lyon.deliver(&reversed(&auth_response[0]));
+            let auth_response = sites.paris.deliver(&again[0].reversed());
+            sites.lyon.deliver(&auth_response[0].reversed());
         }
         sites.pass_in_steps(5_000);
         sites.assert_one();
@@ -359,15 +354,15 @@ fn simultaneous_initiation_leaves_one_sa() {
         if late {
             // Lyon's IKE SA is established before the IKE_AUTH that Paris built earlier arrives.
             let theirs = sites.paris.sleep(0);
-            let answer = sites.lyon.deliver(&reversed(&theirs[0]));
-            let request = sites.paris.deliver(&reversed(&answer[0]));
+            let answer = sites.lyon.deliver(&theirs[0].reversed());
+            let request = sites.paris.deliver(&answer[0].reversed());
             let ours = sites.lyon.sleep(0);
-            let answer = sites.paris.deliver(&reversed(&ours[0]));
-            let auth = sites.lyon.deliver(&reversed(&answer[0]));
-            let auth_response = sites.paris.deliver(&reversed(&auth[0]));
-            sites.lyon.deliver(&reversed(&auth_response[0]));
-            let auth_response = sites.lyon.deliver(&reversed(&request[0]));
-            sites.paris.deliver(&reversed(&auth_response[0]));
+            let answer = sites.paris.deliver(&ours[0].reversed());
+            let auth = sites.lyon.deliver(&answer[0].reversed());
+            let auth_response = sites.paris.deliver(&auth[0].reversed());
+            sites.lyon.deliver(&auth_response[0].reversed());
+            let auth_response = sites.lyon.deliver(&request[0].reversed());
+            sites.paris.deliver(&auth_response[0].reversed());
             assert_eq!((sites.lyon.records.len(), sites.paris.records.len()), (2, 2), "both IKE SAs exist");
         }
         sites.pass_in_steps(5_000);
@@ -474,11 +469,11 @@ fn no_additional_sas_restarts_connection() {
     sites.pass_in_steps(limits::START_STABLE_MS);
     let record = sites.paris.only();
     let end = sites.paris.command(SaCommand::TerminateChild(record.spi, record.children[0].spi_in));
-    let ended = sites.lyon.deliver(&reversed(&end[0]));
-    sites.paris.deliver(&reversed(&ended[0]));
+    let ended = sites.lyon.deliver(&end[0].reversed());
+    sites.paris.deliver(&ended[0].reversed());
     let request = sites.lyon.sleep(0);
     assert_eq!(request.len(), 1, "a new child");
-    sites.paris.deliver(&reversed(&request[0]));
+    sites.paris.deliver(&request[0].reversed());
 
     let (encr, integ) = record.keys.sent_by_responder();
     let (protection, rng) = (record.suite.protection, &mut sites.paris.rng);
@@ -487,8 +482,8 @@ fn no_additional_sas_restarts_connection() {
     let no = Payloads::default().with(Notify::bare(NotifyType::NO_ADDITIONAL_SAS));
     let octets = Message { header, payloads: no, encrypted: None }.seal(&mut key).unwrap();
     let over = sites.lyon.deliver(&Datagram::new(request[0].local, request[0].peer, octets));
-    let bye = sites.paris.deliver(&reversed(&over[0]));
-    sites.lyon.deliver(&reversed(&bye[0]));
+    let bye = sites.paris.deliver(&over[0].reversed());
+    sites.lyon.deliver(&bye[0].reversed());
     sites.pass(0);
     sites.assert_one();
     assert_ne!(sites.paris.only().spi, record.spi);

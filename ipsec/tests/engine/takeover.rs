@@ -6,18 +6,15 @@ use ipsec::limits;
 use ipsec::record::Refusal;
 use ipsec::types::EspSeq;
 
-use crate::lab::{Lab, client_config};
+use crate::lab::{Lab, client_config, connected};
 
 #[test]
 fn next_owner_continues_immediately() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     lab.take_over();
     for _ in 0..3 {
-        let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
-        lab.settle(&mut client, request);
-        let request = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
-        lab.settle(&mut client, request);
+        lab.run(&mut client, client::ClientCommand::Liveness);
+        lab.run(&mut client, client::ClientCommand::RekeyIke);
         lab.assert_in_sync(&client);
         lab.take_over();
     }
@@ -26,8 +23,7 @@ fn next_owner_continues_immediately() {
 /// CL-6: a reply that was committed but lost with the owner.
 #[test]
 fn next_owner_retransmits_committed_reply() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
     let reply = lab.deliver(&request[0]);
     lab.take_over();
@@ -39,8 +35,7 @@ fn next_owner_retransmits_committed_reply() {
 /// The reply outlives the record and its keys. Otherwise the peer would retransmit until it times out.
 #[test]
 fn next_owner_retransmits_reply_to_final_delete() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let request = lab.client_command(&mut client, client::ClientCommand::Delete);
     let reply = lab.deliver(&request[0]);
     assert!(lab.records.is_empty() && reply.len() == 1);
@@ -53,8 +48,7 @@ fn next_owner_retransmits_reply_to_final_delete() {
 /// CL-22: processed, but not committed.
 #[test]
 fn next_owner_reprocesses_uncommitted_request() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     lab.hold = true;
     let request = lab.client_command(&mut client, client::ClientCommand::RekeyIke);
     assert!(lab.deliver(&request[0]).is_empty());
@@ -70,8 +64,7 @@ fn next_owner_reprocesses_uncommitted_request() {
 #[test]
 fn next_owner_retransmits_outstanding_request() {
     for rekey_ike in [true, false] {
-        let mut lab = Lab::new();
-        let mut client = lab.connect(client_config("anna"));
+        let (mut lab, mut client) = connected();
         let record = lab.only();
         let lost = lab.command(if rekey_ike {
             SaCommand::RekeyIke(record.spi)
@@ -81,8 +74,7 @@ fn next_owner_retransmits_outstanding_request() {
         lab.take_over();
         let again = lab.sleep(1_000);
         assert_eq!(again, lost, "the same octets");
-        let answers = lab.client_handle(&mut client, &again);
-        lab.settle(&mut client, answers);
+        lab.continue_with(&mut client, &again);
         lab.assert_in_sync(&client);
     }
 }
@@ -110,8 +102,7 @@ fn next_owner_completes_transferred_half_open_sa() {
             |engine, ctx| if planned { Some(engine.export(ctx)) } else { engine.export_changed(ctx) },
         );
         assert_eq!(lab.deliver(&first[0]), reply, "the same answer to the same IKE_SA_INIT");
-        let auth = lab.client_handle(&mut client, &reply);
-        lab.settle(&mut client, auth);
+        lab.continue_with(&mut client, &reply);
         lab.assert_in_sync(&client);
     }
 }
@@ -137,12 +128,10 @@ fn import_skips_established_sa() {
     let reply = lab.deliver(&first[0]);
     let mirrored = lab.engine(|engine, ctx| engine.export_changed(ctx));
     assert!(lab.engine(|engine, ctx| engine.export_changed(ctx)).is_none(), "exported only once");
-    let auth = lab.client_handle(&mut client, &reply);
-    lab.settle(&mut client, auth);
+    lab.continue_with(&mut client, &reply);
     lab.take_over_with(|_, _| mirrored);
     assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), 0);
-    let request = lab.client_command(&mut client, client::ClientCommand::Liveness);
-    lab.settle(&mut client, request);
+    lab.run(&mut client, client::ClientCommand::Liveness);
     lab.assert_in_sync(&client);
 }
 
@@ -160,8 +149,7 @@ fn import_does_not_revive_deleted_sa() {
         let spi = lab.only().spi;
         let last = if by_us {
             let request = lab.command(SaCommand::Terminate(spi));
-            let answers = lab.client_handle(&mut client, &request);
-            lab.settle(&mut client, answers);
+            lab.continue_with(&mut client, &request);
             None
         } else {
             let request = lab.client_command(&mut client, client::ClientCommand::Delete);

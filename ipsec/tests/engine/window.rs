@@ -5,15 +5,14 @@ use ipsec::ike::{self, DropReason};
 use ipsec::limits;
 use ipsec::record::Refusal;
 
-use crate::lab::{Lab, client_config};
+use crate::lab::connected;
 
 //= test IK-15
 //= test IK-83
 //= test IK-87
 #[test]
 fn a_lost_reply_is_repeated_octet_for_octet() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let request = lab.client_command(&mut client, ClientCommand::Liveness);
     let (first, second) = (lab.deliver(&request[0]), lab.deliver(&request[0]));
     assert_eq!(first.len(), 1);
@@ -25,12 +24,10 @@ fn a_lost_reply_is_repeated_octet_for_octet() {
 //= test IK-17
 #[test]
 fn ids_outside_the_window_are_dropped() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let old = lab.client_command(&mut client, ClientCommand::Liveness);
     lab.settle(&mut client, old.clone());
-    let next = lab.client_command(&mut client, ClientCommand::Liveness);
-    lab.settle(&mut client, next);
+    lab.run(&mut client, ClientCommand::Liveness);
     let before = lab.only();
     assert!(lab.deliver(&old[0]).is_empty());
     assert_eq!(lab.drops, [DropReason::Window]);
@@ -43,8 +40,7 @@ fn ids_outside_the_window_are_dropped() {
 /// I3: no reply is sent before its commit, and a rejected one is never sent.
 #[test]
 fn response_is_sent_only_after_commit() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     lab.hold = true;
     let request = lab.client_command(&mut client, ClientCommand::Liveness);
     assert!(lab.deliver(&request[0]).is_empty());
@@ -60,8 +56,7 @@ fn response_is_sent_only_after_commit() {
 /// A peer may send a response and a request at the same time. The second is queued until the first is committed.
 #[test]
 fn messages_are_queued_during_commit() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let record = lab.only();
     let ours = lab.command(ike::SaCommand::RekeyChild(record.spi, record.children[0].spi_in));
     let answer = lab.client_handle(&mut client, &ours);
@@ -77,15 +72,13 @@ fn messages_are_queued_during_commit() {
     let mut sent = lab.commit(decision).unwrap();
     sent.extend(lab.sleep(0));
     assert_eq!(lab.only().children.len(), 2, "rekeyed, and the old one not deleted yet");
-    let answers = lab.client_handle(&mut client, &sent);
-    lab.settle(&mut client, answers);
+    lab.continue_with(&mut client, &sent);
     lab.assert_in_sync(&client);
 }
 
 #[test]
 fn request_can_be_retried_after_rejected_commit() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     lab.hold = true;
     let request = lab.client_command(&mut client, ClientCommand::Liveness);
     lab.deliver(&request[0]);
@@ -100,8 +93,7 @@ fn request_can_be_retried_after_rejected_commit() {
 //= test IK-89
 #[test]
 fn replies_to_unknown_spis_are_rate_limited() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let mut stray = lab.client_command(&mut client, ClientCommand::Liveness)[0].clone();
     stray.octets[15] ^= 0xff;
     let answered = (0..20).filter(|_| !lab.deliver(&stray).is_empty()).count();
@@ -112,8 +104,7 @@ fn replies_to_unknown_spis_are_rate_limited() {
 //= test IK-96
 #[test]
 fn a_damaged_message_does_not_move_the_window() {
-    let mut lab = Lab::new();
-    let mut client = lab.connect(client_config("anna"));
+    let (mut lab, mut client) = connected();
     let request = lab.client_command(&mut client, ClientCommand::Liveness);
     let before = lab.only();
     for at in [28, 40, request[0].octets.len() - 1] {

@@ -191,8 +191,7 @@ fn run_session(lab: &mut Lab, client: &mut Client, profile: &Profile) {
     for minute in 0..MINUTES {
         packets.pass(lab, client);
         let ours = lab.sleep(MINUTE_MS);
-        let answers = lab.client_handle(client, &ours);
-        lab.settle(client, answers);
+        lab.continue_with(client, &ours);
 
         let child = client.children()[0].spi_in;
         let ike = client.ike_keys().last().unwrap().0;
@@ -203,8 +202,7 @@ fn run_session(lab: &mut Lab, client: &mut Client, profile: &Profile) {
             (ClientCommand::RekeyIke, due(ike.0, profile.rekeys.1)),
         ] {
             if due {
-                let request = lab.client_command(client, command);
-                lab.settle(client, request);
+                lab.run(client, command);
             }
         }
         if minute % TAKEOVER_EVERY_MINUTES == 0 {
