@@ -16,21 +16,21 @@ pub trait Rng: Send {
     fn fill(&mut self, out: &mut [u8]);
 
     fn u32(&mut self) -> u32 {
-        let mut octets = [0; 4];
-        self.fill(&mut octets);
-        u32::from_le_bytes(octets)
+        let mut bytes = [0; 4];
+        self.fill(&mut bytes);
+        u32::from_le_bytes(bytes)
     }
 
     fn u64(&mut self) -> u64 {
-        let mut octets = [0; 8];
-        self.fill(&mut octets);
-        u64::from_le_bytes(octets)
+        let mut bytes = [0; 8];
+        self.fill(&mut bytes);
+        u64::from_le_bytes(bytes)
     }
 
     fn vec(&mut self, len: usize) -> Vec<u8> {
-        let mut octets = vec![0; len];
-        self.fill(&mut octets);
-        octets
+        let mut bytes = vec![0; len];
+        self.fill(&mut bytes);
+        bytes
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn output_is_chacha20_keystream_of_seed() {
-        // RFC 8439, appendix A.1, test vector 1: key and nonce zero, block 0. Its first 32 octets become the next
+        // RFC 8439, appendix A.1, test vector 1: key and nonce zero, block 0. Its first 32 bytes become the next
         // key, the following ones are handed out.
         let block = hex::decode("da41597c5157488d7724e03fb8d84a376a43b8f41518a11cc387b669b2ee6586").unwrap();
         assert_eq!(SeededRng::from_seed([0; 32]).vec(32), block);

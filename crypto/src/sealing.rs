@@ -67,9 +67,9 @@ impl StorageKey {
     }
 
     /// Loads a key from the contents of a key file.
-    pub fn from_bytes(octets: &[u8]) -> Result<StorageKey, InvalidStorageKey> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<StorageKey, InvalidStorageKey> {
         let key: [u8; StorageKey::LEN] =
-            octets.try_into().map_err(|_| InvalidStorageKey { len: octets.len() })?;
+            bytes.try_into().map_err(|_| InvalidStorageKey { len: bytes.len() })?;
         Ok(StorageKey::new(key))
     }
 
@@ -169,7 +169,7 @@ impl fmt::Debug for KeyId {
 
 impl fmt::Display for KeyId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|octet| write!(f, "{octet:02x}"))
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 

@@ -12,8 +12,8 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 pub struct Secret(Vec<u8>);
 
 impl Secret {
-    pub fn from_slice(octets: &[u8]) -> Secret {
-        Secret(octets.to_vec())
+    pub fn from_slice(bytes: &[u8]) -> Secret {
+        Secret(bytes.to_vec())
     }
 
     /// Exposes the bytes. Copies are not zeroized, so keep them short-lived.
@@ -45,15 +45,15 @@ impl Secret {
 }
 
 impl From<Vec<u8>> for Secret {
-    fn from(octets: Vec<u8>) -> Secret {
-        Secret(octets)
+    fn from(bytes: Vec<u8>) -> Secret {
+        Secret(bytes)
     }
 }
 
 impl<const N: usize> From<[u8; N]> for Secret {
-    fn from(mut octets: [u8; N]) -> Secret {
-        let secret = Secret(octets.to_vec());
-        octets.zeroize();
+    fn from(mut bytes: [u8; N]) -> Secret {
+        let secret = Secret(bytes.to_vec());
+        bytes.zeroize();
         secret
     }
 }
@@ -69,7 +69,7 @@ impl Eq for Secret {}
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Secret({} octets)", self.0.len())
+        write!(f, "Secret({} bytes)", self.0.len())
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn debug_prints_only_the_length() {
         let secret = Secret::from(*b"hunter22");
-        assert_eq!(format!("{secret:?}"), "Secret(8 octets)");
+        assert_eq!(format!("{secret:?}"), "Secret(8 bytes)");
     }
 
     #[test]
@@ -90,7 +90,7 @@ mod tests {
         for (at, bit) in (0..4).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut other = *b"abcd";
             other[at] ^= 1 << bit;
-            assert_ne!(secret, Secret::from(other), "octet {at} bit {bit}");
+            assert_ne!(secret, Secret::from(other), "byte {at} bit {bit}");
         }
         assert_ne!(secret, Secret::from_slice(b"abc"));
         assert_ne!(secret, Secret::from_slice(b"abcde"));

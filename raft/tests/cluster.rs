@@ -182,7 +182,7 @@ fn no_file_contains_cleartext_secret() {
     assert!(seen >= 5, "only {seen} files were searched");
     // Check that the search works: the key file holds its key in hex.
     let key = fs::read(dir.path().join("storage.key")).unwrap();
-    let digits = key.strip_suffix(b"\n").unwrap().rsplit(|&octet| octet == b' ').next().unwrap().to_vec();
+    let digits = key.strip_suffix(b"\n").unwrap().rsplit(|&byte| byte == b' ').next().unwrap().to_vec();
     let mut holders = Vec::new();
     walk(dir.path(), &mut |path, bytes| {
         let raw: Vec<u8> = (0..32).map(|at| hex(&digits[2 * at..2 * at + 2])).collect();

@@ -89,7 +89,7 @@ fn cookie_is_required_under_load() {
         lab.deliver(&first[0]);
     }
     let before = lab.endpoint.as_ref().unwrap().half_open();
-    let (_, first) = lab.client(client_config("stranger"));
+    let (_, first) = lab.client(client_config("unknown"));
     let reply = lab.deliver(&first[0]);
     assert!(reply[0].octets.len() < 100, "a cookie and nothing else");
     assert_eq!(lab.endpoint.as_ref().unwrap().half_open(), before, "no state is created without a cookie");

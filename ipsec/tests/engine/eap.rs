@@ -70,7 +70,7 @@ fn refusal_does_not_reveal_reason() {
     let mut traces = Vec::new();
     for (name, password, reason) in [
         (ANNA, "battery staple", "wrong password"),
-        ("nobody@example.org", PASSWORD, "no password for this user"),
+        ("unknown@example.org", PASSWORD, "no password for this user"),
         ("", "", "no password for this user"),
         ("eva@elsewhere.org", PASSWORD, "no connection for this user"),
     ] {

@@ -99,21 +99,21 @@ impl CrlCache {
         let cached = self.get(url).map(|cached| cached.list);
         let is_from_cas = |list: &Arc<RevocationList>| cas.iter().any(|it| IssuerId::of(it) == list.issuer());
         if cached.as_ref().is_none_or(|list| !is_from_cas(list)) {
-            let octets = match cached {
+            let bytes = match cached {
                 // The CA certificates have changed.
                 Some(list) => list.as_der().to_vec(),
                 None => read_bounded(&self.file(url)?, CRL_LEN_MAX).ok()?,
             };
             self.entries().remove(url);
-            self.verify_and_insert(url, &octets, cas).ok()?;
+            self.verify_and_insert(url, &bytes, cas).ok()?;
         }
         self.get(url).map(|cached| cached.list)
     }
 
     /// Verifies a CRL received for `url`, and stores it unless a newer one is cached. Blocks, noticeably so for a large
     /// CRL.
-    pub fn store(&self, url: &str, octets: &[u8], cas: &[Certificate]) -> Result<StoreOutcome, CrlRejection> {
-        let outcome = self.verify_and_insert(url, octets, cas)?;
+    pub fn store(&self, url: &str, bytes: &[u8], cas: &[Certificate]) -> Result<StoreOutcome, CrlRejection> {
+        let outcome = self.verify_and_insert(url, bytes, cas)?;
         if outcome == StoreOutcome::New
             && let Some((file, cached)) = self.file(url).zip(self.get(url))
             && let Err(error) = write(&file, cached.list.as_der())
@@ -127,13 +127,13 @@ impl CrlCache {
     fn verify_and_insert(
         &self,
         url: &str,
-        octets: &[u8],
+        bytes: &[u8],
         cas: &[Certificate],
     ) -> Result<StoreOutcome, CrlRejection> {
-        if self.get(url).is_some_and(|cached| cached.list.as_der() == octets) {
+        if self.get(url).is_some_and(|cached| cached.list.as_der() == bytes) {
             return Ok(StoreOutcome::Same);
         }
-        let mut lists = RevocationList::parse_all(octets, cas).map_err(CrlRejection::Bad)?;
+        let mut lists = RevocationList::parse_all(bytes, cas).map_err(CrlRejection::Bad)?;
         let list = Arc::new(lists.pop().filter(|_| lists.is_empty()).ok_or(CrlRejection::Several)?);
         let hash = sha256(&[list.as_der()]);
         let mut all = self.entries();
@@ -180,12 +180,12 @@ impl CrlCache {
 }
 
 /// Writes `file` atomically, so that a process crash leaves no partial file.
-fn write(file: &Path, octets: &[u8]) -> std::io::Result<()> {
+fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     if let Some(folder) = file.parent() {
         std::fs::create_dir_all(folder)?;
     }
     let fresh = file.with_extension("new");
-    std::fs::write(&fresh, octets)?;
+    std::fs::write(&fresh, bytes)?;
     std::fs::rename(&fresh, file)
 }
 
@@ -202,7 +202,7 @@ mod tests {
     fn newest_crl_of_the_right_ca_is_kept() {
         let (root, other) = (Ca::root("corp"), Ca::root("other"));
         let cache = CrlCache::default();
-        let store = |octets: &[u8]| cache.store(URL, octets, &certificates(&root));
+        let store = |bytes: &[u8]| cache.store(URL, bytes, &certificates(&root));
         let (from, until) = VALID_PERIOD;
         let list = root.revoke(&[7], VALID_PERIOD);
         assert_eq!(store(&other.revoke(&[], VALID_PERIOD)), Err(CrlRejection::Bad(CrlError::UnknownIssuer)));

@@ -268,9 +268,9 @@ impl SourceCode for Lines<'_> {
                 (before.rfind('\n').map_or(0, |at| at + 1), line_end, 0)
             }
         };
-        let octets = &text.as_bytes()[start..end];
+        let bytes = &text.as_bytes()[start..end];
         let at = SourceSpan::new(start.into(), end - start);
-        Ok(Box::new(MietteSpanContents::new_named(file.to_owned(), octets, at, line - 1, column, 1)))
+        Ok(Box::new(MietteSpanContents::new_named(file.to_owned(), bytes, at, line - 1, column, 1)))
     }
 }
 

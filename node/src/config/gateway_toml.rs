@@ -432,7 +432,7 @@ impl<'a> Compiler<'a> {
         if let Some(mut rekey) = table.table("rekey") {
             let time = rekey.duration_ms("after");
             self.at_least(&time, REKEY_MS_MIN, "rekey.after", "1m");
-            let volume = rekey.octets("bytes");
+            let volume = rekey.bytes("bytes");
             self.at_least(&volume, REKEY_OCTETS_MIN, "rekey.bytes", "1MiB");
             after = time.map_or(after, |time| time.value);
             bytes = volume.map_or(bytes, |volume| volume.value);

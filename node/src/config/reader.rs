@@ -179,10 +179,10 @@ impl<'a, 'i> Reader<'a, 'i> {
         })
     }
 
-    pub fn octets(&mut self, key: &'static str) -> Option<Located<u64>> {
+    pub fn bytes(&mut self, key: &'static str) -> Option<Located<u64>> {
         let text = self.unit_value(key, "a size", "\"500GiB\" or \"256MiB\"")?;
         self.parsed(text, |text| {
-            units::octets(text).ok_or_else(|| {
+            units::bytes(text).ok_or_else(|| {
                 (
                     format!("{text:?} is not a size"),
                     "a number and a unit: B, KiB, MiB, GiB, TiB, kB, MB, GB or TB".to_owned(),

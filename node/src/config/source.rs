@@ -83,13 +83,13 @@ impl GatewaySource {
                 continue;
             }
             match read_named(&base.join(&file), &span, (secret, len_max), &mut diagnostics) {
-                Ok(octets) => {
-                    self.files.insert(file, octets);
+                Ok(bytes) => {
+                    self.files.insert(file, bytes);
                 }
                 Err(diagnostic) => diagnostics.push(diagnostic.help("the path is relative to this file")),
             }
         }
-        let total: usize = self.files.iter().map(|(name, octets)| name.len() + octets.len()).sum();
+        let total: usize = self.files.iter().map(|(name, bytes)| name.len() + bytes.len()).sum();
         if self.files.len() > FILES_MAX || total > FILES_LEN_MAX {
             let text = format!(
                 "the referenced files exceed the limit of {FILES_MAX} files or {FILES_LEN_MAX} bytes in total"
@@ -131,10 +131,10 @@ impl GatewaySource {
         self.files
             .iter()
             .filter(|(name, _)| *name != RESTRICTIONS_MARKER)
-            .map(|(name, octets)| api::FileShown {
+            .map(|(name, bytes)| api::FileShown {
                 name: name.clone(),
-                octets: octets.len(),
-                fingerprint: fingerprint(key, octets.as_bytes()),
+                octets: bytes.len(),
+                fingerprint: fingerprint(key, bytes.as_bytes()),
             })
             .collect()
     }
@@ -172,9 +172,9 @@ impl GatewaySource {
                 }
                 value @ (DeValue::String(_) | DeValue::Array(_)) if FILE_KEYS.contains(&name) => {
                     let named = |(text, _): (&str, _)| {
-                        let octets = self.files.get(text).map(|octets| fingerprint(key, octets.as_bytes()));
+                        let bytes = self.files.get(text).map(|bytes| fingerprint(key, bytes.as_bytes()));
                         let content =
-                            octets.as_deref().unwrap_or(if is_url(text) { "fetched" } else { "absent" });
+                            bytes.as_deref().unwrap_or(if is_url(text) { "fetched" } else { "absent" });
                         format!("{text:?} <{content}>")
                     };
                     flat.insert(path, texts_of(value).map(named).collect::<Vec<_>>().join(", "));
@@ -189,16 +189,16 @@ impl GatewaySource {
 
 /// Replaces the bytes of every inline secret with asterisks, preserving offsets, for rendering diagnostics.
 pub fn masked(text: &str) -> String {
-    let mut octets = text.as_bytes().to_vec();
+    let mut bytes = text.as_bytes().to_vec();
     for span in inline_secrets(text).into_iter().chain(lines_with_secrets(text)) {
-        for octet in octets.get_mut(span).into_iter().flatten() {
-            if !matches!(octet, b'\n' | b'"' | b'\'') {
-                *octet = b'*';
+        for byte in bytes.get_mut(span).into_iter().flatten() {
+            if !matches!(byte, b'\n' | b'"' | b'\'') {
+                *byte = b'*';
             }
         }
     }
     // Characters are replaced completely or not at all, so the result is valid UTF-8.
-    String::from_utf8_lossy(&octets).into_owned()
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 impl fmt::Debug for GatewaySource {
@@ -208,16 +208,16 @@ impl fmt::Debug for GatewaySource {
 }
 
 /// Returns a keyed fingerprint such as `3f9ac01d22b4`.
-fn fingerprint(key: &Secret, octets: &[u8]) -> String {
-    let digest = Prf::HmacSha256.prf(key.as_bytes(), &[b"pontoon fingerprint", octets]);
+fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
+    let digest = Prf::HmacSha256.prf(key.as_bytes(), &[b"pontoon fingerprint", bytes]);
     hex::encode(&digest.as_bytes()[..6])
 }
 
 /// Reads a configuration file as UTF-8.
 pub fn read_text(path: &Path) -> Result<String, UserError> {
     let read_error = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
-    let octets = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
-    String::from_utf8(octets).map_err(|error| {
+    let bytes = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
+    String::from_utf8(bytes).map_err(|error| {
         let line =
             error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|c| **c == b'\n').count() + 1;
         read_error(format!("line {line} is not UTF-8"))
@@ -230,10 +230,10 @@ fn read_named(
     (secret, len_max): (bool, usize),
     diagnostics: &mut Vec<Diagnostic>,
 ) -> Result<Secret, Diagnostic> {
-    let octets = read_bounded(path, len_max).map_err(|why| {
+    let bytes = read_bounded(path, len_max).map_err(|why| {
         Diagnostic::error(Code::File, span.clone(), format!("cannot read {}: {why}", path.display()))
     })?;
-    let octets = Secret::from(octets);
+    let bytes = Secret::from(bytes);
     if secret
         && let Ok(metadata) = fs::metadata(path)
         && metadata.permissions().mode() & 0o077 != 0
@@ -247,7 +247,7 @@ fn read_named(
             .help(format!("chmod 0600 {}", path.display())),
         );
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
 /// Reads a regular file of at most `limit` bytes.
@@ -257,12 +257,12 @@ pub fn read_bounded(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
     if metadata.is_dir() {
         return Err("it is a directory".to_owned());
     }
-    let mut octets = Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0).min(limit) + 1);
-    file.take(limit as u64 + 1).read_to_end(&mut octets).map_err(|error| reason(&error))?;
-    if octets.len() > limit {
+    let mut bytes = Vec::with_capacity(usize::try_from(metadata.len()).unwrap_or(0).min(limit) + 1);
+    file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(|error| reason(&error))?;
+    if bytes.len() > limit {
         return Err(format!("the file exceeds {limit} bytes"));
     }
-    Ok(octets)
+    Ok(bytes)
 }
 
 /// Formats common I/O errors without the "(os error 2)" suffix.
@@ -472,9 +472,9 @@ psk = { file = "y.psk" }
         let named: Vec<(String, Range<usize>)> =
             referenced_files(toml).into_iter().map(|named| (named.file, named.span)).collect();
         assert_eq!(named, [("a.crl".to_owned(), 23..30), ("b.crl".to_owned(), 52..59)]);
-        let with = |octets: &[u8]| GatewaySource {
+        let with = |bytes: &[u8]| GatewaySource {
             toml: toml.to_owned(),
-            files: [("b.crl".to_owned(), Secret::from_slice(octets))].into(),
+            files: [("b.crl".to_owned(), Secret::from_slice(bytes))].into(),
         };
         let changes = with(b"1").diff(&with(b"2"), &key());
         assert_eq!(changes.len(), 1, "a change of file contents is detected: {changes:?}");

@@ -24,7 +24,7 @@ pub fn duration_ms(text: &str) -> Option<u64> {
 }
 
 /// Parses `4096B`, `512KiB`, `256MiB`, `500GiB`, `1TiB`, or decimal `kB`, `MB`, `GB`, `TB`, into bytes.
-pub fn octets(text: &str) -> Option<u64> {
+pub fn bytes(text: &str) -> Option<u64> {
     let (number, unit) = split_number(text.trim())?;
     let factor: u64 = match unit.trim_start() {
         "B" => 1,
@@ -56,12 +56,12 @@ pub fn format_duration(seconds: u64) -> String {
 }
 
 /// Formats a size in decimal units: `1.2 GB`.
-pub fn format_bytes(octets: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
-    if octets < 1_000 {
-        return format!("{octets} B");
+    if bytes < 1_000 {
+        return format!("{bytes} B");
     }
-    let mut value = octets as f64 / 1e3;
+    let mut value = bytes as f64 / 1e3;
     let mut at = 0;
     while value >= 999.95 && at + 1 < UNITS.len() {
         value /= 1e3;
@@ -136,7 +136,7 @@ mod tests {
             ("1XB", None),
             ("99999999999TiB", None),
         ] {
-            assert_eq!(octets(text), expected, "{text:?}");
+            assert_eq!(bytes(text), expected, "{text:?}");
         }
     }
 
@@ -154,10 +154,10 @@ mod tests {
         ] {
             assert_eq!(format_duration(seconds), text);
         }
-        for (octets, text) in
+        for (bytes, text) in
             [(0, "0 B"), (999, "999 B"), (1_200, "1.2 kB"), (999_990, "1.0 MB"), (14_800_000_000, "14.8 GB")]
         {
-            assert_eq!(format_bytes(octets), text);
+            assert_eq!(format_bytes(bytes), text);
         }
         for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (12_582_912, "12,582,912")] {
             assert_eq!(grouped(number), text);

@@ -34,8 +34,8 @@ pub enum Kill {
 }
 
 fn size(text: &str) -> Result<u64, String> {
-    match units::octets(text) {
-        Some(octets) if octets > 0 => Ok(octets),
+    match units::bytes(text) {
+        Some(bytes) if bytes > 0 => Ok(bytes),
         _ => Err("expected a number and a unit: KiB, MiB, GiB, kB, MB or GB".to_owned()),
     }
 }

@@ -240,8 +240,8 @@ impl Connected {
                 }
             }
             while let Ok(command) = self.commands.try_recv() {
-                if let ToClient::Download { octets } = command {
-                    self.download(octets);
+                if let ToClient::Download { bytes } = command {
+                    self.download(bytes);
                 }
             }
             self.report_progress();
@@ -253,8 +253,8 @@ impl Connected {
         }
     }
 
-    fn download(&mut self, octets: u64) {
-        self.progress = Some(((octets / PROGRESS_REPORTS).max(1), 0));
+    fn download(&mut self, bytes: u64) {
+        self.progress = Some(((bytes / PROGRESS_REPORTS).max(1), 0));
         part::send_report(&FromClient::Progress(0));
         let (arrived, ended, waker) = (self.arrived.clone(), self.ended.0.clone(), self.driver.waker());
         let probes = self.probes.clone();
@@ -278,7 +278,7 @@ impl Connected {
     fn done(&self, fetched: Fetched, probes_lost: u64) -> Done {
         let client = &self.driver.clients()[0];
         Done {
-            octets: fetched.octets,
+            bytes: fetched.bytes,
             sha256: fetched.sha256,
             seconds: fetched.took.as_secs_f64(),
             stood_still_ms: fetched.longest_stall.as_secs_f64() * 1e3,

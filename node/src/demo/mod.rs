@@ -176,7 +176,7 @@ async fn download(
         processes.server.send(&ToServer::Release).await?;
     }
     show.start_download(size)?;
-    processes.client.send(&ToClient::Download { octets: size }).await?;
+    processes.client.send(&ToClient::Download { bytes: size }).await?;
     let mut resumed = Vec::new();
     let done = loop {
         match processes.client.recv().await? {
@@ -202,8 +202,8 @@ async fn download(
             FromClient::Ready | FromClient::Up(_) => {}
         }
     };
-    show.progress(done.octets);
-    show.print_event(&format!("done, {:.0} Mbit/s", done.octets as f64 * 8.0 / 1e6 / done.seconds))?;
+    show.progress(done.bytes);
+    show.print_event(&format!("done, {:.0} Mbit/s", done.bytes as f64 * 8.0 / 1e6 / done.seconds))?;
     show.finish_download();
     let sent_sha256 = match processes.server.recv().await? {
         FromServer::Sent { sha256 } => sha256,
@@ -378,7 +378,7 @@ impl DemoEnv {
         let gateway = self.gateway.insert(Gateway::new(dir, machines, timing)?);
         create_links(client, server, gateway).await?;
         let (seed, hold) = (OsRng.u64(), percent_of(size, HOLD_AT));
-        server.send(&ToServer::Begin { octets: size, seed, hold }).await?;
+        server.send(&ToServer::Begin { bytes: size, seed, hold }).await?;
         match server.recv().await? {
             FromServer::Listening => {}
             FromServer::Failed(error) => return Err(error),

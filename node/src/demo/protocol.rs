@@ -54,7 +54,7 @@ pub enum ToClient {
         psk: String,
     },
     Download {
-        octets: u64,
+        bytes: u64,
     },
 }
 
@@ -94,7 +94,7 @@ pub struct Resumed {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Done {
-    pub octets: u64,
+    pub bytes: u64,
     pub sha256: String,
     pub seconds: f64,
     /// The longest stall of the download: the gap plus TCP's retransmission delay.
@@ -114,7 +114,7 @@ pub struct Done {
 pub enum ToServer {
     /// Serve the file, but pause at offset `hold` until `Release`.
     Begin {
-        octets: u64,
+        bytes: u64,
         seed: u64,
         hold: u64,
     },

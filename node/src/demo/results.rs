@@ -115,11 +115,11 @@ pub struct Gap {
 pub fn evaluate(observed: &Observations) -> Summary {
     let (done, failure) = (&observed.done, &observed.failure);
     let mut faults = Vec::new();
-    let file_intact = done.octets == observed.size && done.sha256 == observed.sent_sha256;
+    let file_intact = done.bytes == observed.size && done.sha256 == observed.sent_sha256;
     if !file_intact {
         faults.push(format!(
             "the file is damaged: {} of {} bytes, sha256 {} sent, {} received",
-            done.octets, observed.size, observed.sent_sha256, done.sha256
+            done.bytes, observed.size, observed.sent_sha256, done.sha256
         ));
     }
     let before = faults.len();
@@ -151,9 +151,9 @@ pub fn evaluate(observed: &Observations) -> Summary {
             Failure::Drained { node } => Some(node.clone()),
             _ => None,
         },
-        octets: done.octets,
+        octets: done.bytes,
         seconds: done.seconds,
-        megabits_per_second: done.octets as f64 * 8.0 / 1e6 / done.seconds.max(1e-9),
+        megabits_per_second: done.bytes as f64 * 8.0 / 1e6 / done.seconds.max(1e-9),
         sha256: done.sha256.clone(),
         gap: gap.map(|resumed| Gap::of(resumed.silence_ms, observed.handover)),
         longest_silence_ms: done.wire.longest_silence_ms,
@@ -292,7 +292,7 @@ mod tests {
             child_spis: (0x1000, 0x0900_1000),
         };
         let done = Done {
-            octets: 100,
+            bytes: 100,
             sha256: "ab".into(),
             seconds: 2.0,
             stood_still_ms: 240.0,
@@ -362,7 +362,7 @@ mod tests {
         type Breaks = fn(&mut Observations);
         let cases: [(&str, Breaks); 11] = [
             ("damaged", |observed| observed.done.sha256 = "cd".into()),
-            ("damaged", |observed| observed.done.octets = 99),
+            ("damaged", |observed| observed.done.bytes = 99),
             ("were replaced", |observed| observed.done.child_spis = vec![(1, 2)]),
             ("were replaced", |observed| observed.sas[0].spi_r.0 += 1),
             ("has changed", |observed| observed.done.changes.push("ChildUp".into())),

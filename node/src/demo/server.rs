@@ -31,12 +31,12 @@ fn serve() -> Result<(), UserError> {
     let (mut listener, gate) = (None, Arc::new(Gate::default()));
     while let Some(command) = part::next_command()? {
         match command {
-            ToServer::Begin { octets, seed, hold } => {
+            ToServer::Begin { bytes, seed, hold } => {
                 configure_network()?;
                 let bound = TcpListener::bind(HTTP).map_err(|error| cannot_listen(HTTP, error))?;
                 let echo = UdpSocket::bind(ECHO).map_err(|error| cannot_listen(ECHO, error))?;
                 std::thread::spawn(move || serve_echo(&echo));
-                let (content, gate) = (Content { octets, seed, hold }, gate.clone());
+                let (content, gate) = (Content { bytes, seed, hold }, gate.clone());
                 listener = Some(std::thread::spawn(move || serve_file(&bound, content, &gate)));
                 part::send_report(&FromServer::Listening);
             }

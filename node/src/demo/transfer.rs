@@ -19,10 +19,10 @@ pub const STALL_MAX: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PATH: &str = "/file";
 
-/// The served file: the first `octets` bytes of the random stream for `seed`.
+/// The served file: the start of the random stream for `seed`.
 #[derive(Clone, Copy, Debug)]
 pub struct Content {
-    pub octets: u64,
+    pub bytes: u64,
     pub seed: u64,
     /// Offset at which sending pauses until the gate opens.
     pub hold: u64,
@@ -61,15 +61,15 @@ pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Resul
         stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")?;
         return Ok(None);
     }
-    let octets = content.octets;
-    write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {octets}\r\nConnection: close\r\n\r\n")?;
+    let bytes = content.bytes;
+    write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {bytes}\r\nConnection: close\r\n\r\n")?;
     let (mut rng, mut hash, mut sent) = (SeededRng::new(content.seed), Sha256::new(), 0u64);
     let mut chunk = vec![0; CHUNK];
-    while sent < octets {
+    while sent < bytes {
         if sent >= content.hold {
             gate.wait()?;
         }
-        let until = if sent < content.hold { content.hold.min(octets) } else { octets };
+        let until = if sent < content.hold { content.hold.min(bytes) } else { bytes };
         let len = chunk.len().min(usize::try_from(until - sent).unwrap_or(CHUNK));
         rng.fill(&mut chunk[..len]);
         hash.update(&chunk[..len]);
@@ -83,7 +83,7 @@ pub fn serve(listener: &TcpListener, content: Content, gate: &Gate) -> io::Resul
 /// The result of a download.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fetched {
-    pub octets: u64,
+    pub bytes: u64,
     pub sha256: String,
     pub took: Duration,
     /// The longest time without data.
@@ -98,21 +98,21 @@ pub fn fetch(server: SocketAddr, arrived: &AtomicU64) -> io::Result<Fetched> {
     write!(stream, "GET {PATH} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", server.ip())?;
     let (head, mut rest) = read_head(&mut stream)?;
     let announced = content_length(&head)?;
-    let (mut hash, mut octets) = (Sha256::new(), 0u64);
+    let (mut hash, mut bytes) = (Sha256::new(), 0u64);
     let (mut last, mut longest_stall) = (Instant::now(), Duration::ZERO);
     let mut chunk = vec![0; CHUNK];
     loop {
         hash.update(&rest);
-        octets += rest.len() as u64;
-        arrived.store(octets, Ordering::Relaxed);
-        if octets >= announced {
+        bytes += rest.len() as u64;
+        arrived.store(bytes, Ordering::Relaxed);
+        if bytes >= announced {
             break;
         }
         let len = stream.read(&mut chunk)?;
         if len == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("received {octets} of {announced} bytes"),
+                format!("received {bytes} of {announced} bytes"),
             ));
         }
         let now = Instant::now();
@@ -121,25 +121,25 @@ pub fn fetch(server: SocketAddr, arrived: &AtomicU64) -> io::Result<Fetched> {
         rest.clear();
         rest.extend_from_slice(&chunk[..len]);
     }
-    Ok(Fetched { octets, sha256: hex::encode(hash.finalize()), took: started.elapsed(), longest_stall })
+    Ok(Fetched { bytes, sha256: hex::encode(hash.finalize()), took: started.elapsed(), longest_stall })
 }
 
 /// Returns the header section, including its empty line, and any bytes read beyond it.
 fn read_head(stream: &mut TcpStream) -> io::Result<(String, Vec<u8>)> {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let mut chunk = [0; 1024];
     loop {
         let len = stream.read(&mut chunk)?;
         if len == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        octets.extend_from_slice(&chunk[..len]);
-        if let Some(end) = octets.windows(4).position(|window| window == b"\r\n\r\n") {
-            let rest = octets.split_off(end + 4);
-            let head = String::from_utf8(octets).map_err(|_| invalid_data("the HTTP header is not UTF-8"))?;
+        bytes.extend_from_slice(&chunk[..len]);
+        if let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") {
+            let rest = bytes.split_off(end + 4);
+            let head = String::from_utf8(bytes).map_err(|_| invalid_data("the HTTP header is not UTF-8"))?;
             return Ok((head, rest));
         }
-        if octets.len() > HEAD_LEN_MAX {
+        if bytes.len() > HEAD_LEN_MAX {
             return Err(invalid_data("the HTTP header is too long"));
         }
     }
@@ -178,13 +178,13 @@ mod tests {
 
     #[test]
     fn download_matches_served_content() {
-        for octets in [1, CHUNK as u64, 300_001] {
-            let (address, gate, server) = start(Content { octets, seed: 7, hold: octets / 2 });
+        for bytes in [1, CHUNK as u64, 300_001] {
+            let (address, gate, server) = start(Content { bytes, seed: 7, hold: bytes / 2 });
             gate.open();
             let fetched = fetch(address, &AtomicU64::new(0)).unwrap();
-            assert_eq!(fetched.octets, octets);
+            assert_eq!(fetched.bytes, bytes);
             assert_eq!(Some(fetched.sha256.clone()), server.join().unwrap().unwrap());
-            let mut whole = vec![0; octets as usize];
+            let mut whole = vec![0; bytes as usize];
             SeededRng::new(7).fill(&mut whole);
             assert_eq!(fetched.sha256, hex::encode(Sha256::digest(&whole)), "the hash is known in advance");
         }
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn server_withholds_tail_until_gate_opens() {
         let hold = 100_000;
-        let (address, gate, server) = start(Content { octets: 200_000, seed: 1, hold });
+        let (address, gate, server) = start(Content { bytes: 200_000, seed: 1, hold });
         let arrived = Arc::new(AtomicU64::new(0));
         let seen = arrived.clone();
         let client = std::thread::spawn(move || fetch(address, &seen).unwrap());
@@ -205,7 +205,7 @@ mod tests {
         assert!(!client.is_finished());
         assert_eq!(arrived.load(Ordering::Relaxed), hold);
         gate.open();
-        assert_eq!(client.join().unwrap().octets, 200_000);
+        assert_eq!(client.join().unwrap().bytes, 200_000);
         server.join().unwrap().unwrap();
     }
 

@@ -67,7 +67,7 @@ impl MemoryDisk {
 
     pub fn contents(&self, file: Inode) -> Option<&[u8]> {
         match self.now.get(&file)? {
-            Node::File(octets) => Some(octets),
+            Node::File(bytes) => Some(bytes),
             Node::Folder(_) => None,
         }
     }

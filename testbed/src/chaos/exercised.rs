@@ -71,21 +71,21 @@ fn missing(run: &Run<'_>, evidence: &Evidence) -> Vec<String> {
         }
     };
     for round in *rounds {
-        let (strike, during) = (&round.strike, round.during_us());
-        let (kind, name) = (strike.nemesis, strike.nemesis.name());
+        let (injection, during) = (&round.injection, round.during_us());
+        let (kind, name) = (injection.nemesis, injection.nemesis.name());
         require(!kind.cuts_paths() || round.cut > 0, format!("a frame dropped by {name}"));
         let another =
-            |(at_us, leader): &(u64, Edge)| during.contains(at_us) && *leader != strike.roles.leader;
+            |(at_us, leader): &(u64, Edge)| during.contains(at_us) && *leader != injection.roles.leader;
         require(
             !kind.deposes_leader() || evidence.leaders.iter().any(another),
             format!("another leader in {name}"),
         );
-        let taken = |(at_us, from): &(u64, Edge)| during.contains(at_us) && strike.affects(*from);
+        let taken = |(at_us, from): &(u64, Edge)| during.contains(at_us) && injection.affects(*from);
         let took = evidence.takeovers.iter().any(taken);
         require(!kind.causes_takeover() || took, format!("a takeover from a node hit by {name}"));
     }
-    let had = |is: fn(&Injection) -> bool| rounds.iter().any(|round| is(&round.strike));
-    if had(|strike| strike.nemesis.victim(strike.roles).is_some()) {
+    let had = |is: fn(&Injection) -> bool| rounds.iter().any(|round| is(&round.injection));
+    if had(|injection| injection.nemesis.victim(injection.roles).is_some()) {
         for within in [ExchangeKind::Auth, ExchangeKind::Rekey] {
             let mut caught = rounds.iter().flat_map(|round| &round.interrupted);
             let present = caught.any(|caught| caught.exchange == within && caught.is_answered_by_successor());
@@ -95,17 +95,17 @@ fn missing(run: &Run<'_>, evidence: &Evidence) -> Vec<String> {
     let FaultCounts { lost, duplicated, corrupted, delayed, .. } = evidence.damage;
     let every = [lost, duplicated, corrupted, delayed].iter().all(|count| *count > 0);
     require(
-        every || !had(|strike| strike.nemesis == Nemesis::Rough),
+        every || !had(|injection| injection.nemesis == Nemesis::Rough),
         "frames with every kind of damage".into(),
     );
     require(
         evidence.rolled_back
-            || !had(|strike| matches!(strike.nemesis, Nemesis::Restored | Nemesis::RestoredMajority)),
+            || !had(|injection| matches!(injection.nemesis, Nemesis::Restored | Nemesis::RestoredMajority)),
         "a restore that was detected".into(),
     );
     if *load == Load::Tiny {
         require(evidence.block_waits > 0, "an exhausted block".into());
-        let joined = had(|strike| strike.nemesis.joins());
+        let joined = had(|injection| injection.nemesis.joins());
         require(evidence.snapshot_installed || !joined, "a snapshot that was installed".into());
     }
     let many = *load != Load::Fast || evidence.blocks >= MANY_BLOCKS;
@@ -189,7 +189,7 @@ mod tests {
     /// Returns a round from 100 to 300 us, in which edge-1 was the leader and was hit.
     fn round(nemesis: Nemesis) -> Round {
         Round {
-            strike: Injection::for_test(nemesis, edge(1), 100),
+            injection: Injection::for_test(nemesis, edge(1), 100),
             healed_us: 200,
             outage: Duration::ZERO,
             converged: Duration::from_micros(100),

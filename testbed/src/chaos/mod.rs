@@ -122,7 +122,7 @@ impl Plan {
 /// The result of one round.
 #[derive(Debug)]
 struct Round {
-    strike: Injection,
+    injection: Injection,
     healed_us: u64,
     /// The longest outage of any tunnel.
     outage: Duration,
@@ -211,7 +211,7 @@ fn round(
     wait_all_alive(probes, Instant::now(), TIMEOUT)?;
     let damage = cluster.fabric.fault_counts();
     let (roles, pending) = prepare_round(cluster, client, nemesis)?;
-    let mut strike = Injection::start(nemesis, cluster, roles, rng)?;
+    let mut injection = Injection::start(nemesis, cluster, roles, rng)?;
     pending.iter().try_for_each(PendingExchanges::release)?;
     extra.set_move_node(cluster.present().first().map(|edge| cluster.node(*edge).cli_handle()));
     std::thread::sleep(FAULT_DURATION);
@@ -222,9 +222,10 @@ fn round(
     let cut = cluster.fabric.fault_counts().cut - damage.cut;
     extra.set_move_node(None);
     let (healed, healed_us) = (Instant::now(), now_us());
-    strike.end(cluster)?;
+    injection.end(cluster)?;
     wait_all_alive(probes, healed, TIMEOUT)?;
-    let outage = probes.iter().map(|probe| probe.longest_silence(strike.started)).max().unwrap_or_default();
+    let outage =
+        probes.iter().map(|probe| probe.longest_silence(injection.started)).max().unwrap_or_default();
     let served = probes.iter().filter_map(|probe| probe.next_reply(healed)).max().unwrap_or_default();
     ensure!(
         served <= CONVERGED_WITHIN,
@@ -235,12 +236,13 @@ fn round(
     cluster.wait_served()?;
     let converged = healed.elapsed();
     let during_exchange = history.exchanges().iter().find_map(|exchange| {
-        (exchange.from_us < strike.started_us && strike.started_us < exchange.to_us).then_some(exchange.what)
+        (exchange.from_us < injection.started_us && injection.started_us < exchange.to_us)
+            .then_some(exchange.what)
     });
     let limit = if nemesis.joins() { JOINED_WITHIN } else { CONVERGED_WITHIN };
     ensure!(converged <= limit, "convergence took {} ms after the fault was healed", converged.as_millis());
     let interrupted = pending.map_or(Ok(Vec::new()), PendingExchanges::end)?;
-    Ok(Round { strike, healed_us, outage, converged, during_exchange, interrupted, cut })
+    Ok(Round { injection, healed_us, outage, converged, during_exchange, interrupted, cut })
 }
 
 /// Determines the roles and sets up pending exchanges at the victim. That takes seconds, so it retries if the roles
@@ -292,44 +294,44 @@ fn final_reads(tools: &[CliHandle]) -> Result<u64> {
 impl Round {
     /// Returns the interval from injection to convergence.
     fn during_us(&self) -> std::ops::Range<u64> {
-        self.strike.started_us..self.healed_us + self.converged.as_micros() as u64
+        self.injection.started_us..self.healed_us + self.converged.as_micros() as u64
     }
 
     /// Returns whether `page` is from a node that was restored and rebooted, and may not have relearned its term yet.
     fn may_have_lost_term(&self, page: &MembersReport) -> bool {
-        self.strike.nemesis == Nemesis::RestoredRebooted
-            && self.strike.down.iter().any(|edge| edge.to_string() == page.node)
+        self.injection.nemesis == Nemesis::RestoredRebooted
+            && self.injection.down.iter().any(|edge| edge.to_string() == page.node)
             && self.during_us().contains(&page.at_us)
     }
 
     /// Returns the nodes that restarted or rejoined in this round, whose state may have regressed until convergence.
     fn absences(&self) -> Vec<Absence> {
-        let restarted = self.strike.nemesis.restarts() || self.strike.nemesis.joins();
+        let restarted = self.injection.nemesis.restarts() || self.injection.nemesis.joins();
         let absence = |edge: &Edge| Absence {
             node: edge.to_string(),
             from_us: self.during_us().start,
             to_us: self.during_us().end,
         };
-        self.strike.down.iter().filter(|_| restarted).map(absence).collect()
+        self.injection.down.iter().filter(|_| restarted).map(absence).collect()
     }
 }
 
 impl std::fmt::Display for Round {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Round { strike, outage, converged, during_exchange, interrupted, .. } = self;
+        let Round { injection, outage, converged, during_exchange, interrupted, .. } = self;
         // Mark the leader: if it is hit, an election precedes the takeover.
         let name =
-            |edge: &Edge| format!("{}{edge}", if *edge == strike.roles.leader { "leader " } else { "" });
+            |edge: &Edge| format!("{}{edge}", if *edge == injection.roles.leader { "leader " } else { "" });
         let names = |edges: &[Edge]| edges.iter().map(name).collect::<Vec<_>>().join(", ");
-        let targets = match (strike.isolated.as_slice(), strike.down.as_slice()) {
+        let targets = match (injection.isolated.as_slice(), injection.down.as_slice()) {
             ([], []) => String::new(),
             (silent, []) => format!(" ({})", names(silent)),
-            (_, struck) => format!(" ({})", names(struck)),
+            (_, down) => format!(" ({})", names(down)),
         };
         write!(
             f,
             "{}{targets}: longest outage {} ms, converged {} ms after healing",
-            strike.nemesis.name(),
+            injection.nemesis.name(),
             outage.as_millis(),
             converged.as_millis()
         )?;

@@ -20,26 +20,28 @@ const BEFORE_FAULT_US: u64 = 500_000;
 /// packets before the fault; otherwise the run is rejected.
 pub fn check(env: &TestEnv, cluster: &Cluster, seen: &CapturedTraffic, rounds: &[Round]) -> Result {
     let ports = cluster.fabric.ports()?;
-    for Round { strike, healed_us, .. } in rounds.iter().filter(|round| !round.strike.isolated.is_empty()) {
+    for Round { injection, healed_us, .. } in
+        rounds.iter().filter(|round| !round.injection.isolated.is_empty())
+    {
         let of_silent = |via: u32| {
             let port = ports.get(&via).filter(|port| port.net == Net::Outside)?;
-            strike.isolated.iter().find(|edge| edge.to_string() == port.machine).copied()
+            injection.isolated.iter().find(|edge| edge.to_string() == port.machine).copied()
         };
         let ours = seen.outside.iter().filter(|packet| packet.source == SERVICE);
         let theirs: Vec<(u64, Edge)> =
             ours.filter_map(|packet| Some((packet.at_us, of_silent(packet.via)?))).collect();
-        let name = strike.nemesis.name();
+        let name = injection.nemesis.name();
         let before = theirs
             .iter()
-            .any(|(at_us, _)| (strike.started_us - BEFORE_FAULT_US..strike.started_us).contains(at_us));
+            .any(|(at_us, _)| (injection.started_us - BEFORE_FAULT_US..injection.started_us).contains(at_us));
         ensure!(
-            before || strike.nemesis != Nemesis::OwnerAlone,
+            before || injection.nemesis != Nemesis::OwnerAlone,
             "rejected: {name}: the owner sent nothing before the fault"
         );
-        let during_fault = strike.started_us..*healed_us;
+        let during_fault = injection.started_us..*healed_us;
         let last = theirs.iter().filter(|(at_us, _)| during_fault.contains(at_us)).max();
         if let Some((at_us, edge)) = last {
-            let after_us = at_us - strike.started_us;
+            let after_us = at_us - injection.started_us;
             let text = format!("{name}: {edge} stopped sending after {} ms", after_us / 1_000);
             ensure!(after_us < SILENT_WITHIN_US, "{text}");
             env.note(format_args!("{text}"));

@@ -106,19 +106,19 @@ pub unsafe extern "C" fn epoll_wait(
 }
 
 /// # Safety
-/// As for the libc function: `octets` must have space for `len` bytes.
+/// As for the libc function: `buffer` must have space for `len` bytes.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn getrandom(octets: *mut c_void, len: usize, flags: c_uint) -> isize {
+pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -> isize {
     if NOW.get().is_none() {
         // SAFETY: forwards the same arguments to the system call.
-        return unsafe { libc::syscall(libc::SYS_getrandom, octets, len, flags) as isize };
+        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) as isize };
     }
     let mut state = RANDOM.get();
     for at in (0..len).step_by(8) {
         let number = next(&mut state).to_le_bytes();
         // SAFETY: writes at most `len - at` bytes at offset `at`, within the buffer that the caller guarantees.
         unsafe {
-            let to = octets.cast::<u8>().add(at);
+            let to = buffer.cast::<u8>().add(at);
             std::ptr::copy_nonoverlapping(number.as_ptr(), to, number.len().min(len - at));
         }
     }

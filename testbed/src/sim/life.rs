@@ -1,8 +1,8 @@
 //! The lifecycle of a simulated process, which mirrors `node::daemon`.
 //!
 //! ```text
-//!   log ─┬─ member ─────────────────────────────────┬─> seat ──> started ──> member
-//!        └─ uninitialized ── bootstraps or joins ───┘     └── leave ──> log closed, directory cleared ──> restart
+//!   log ─┬─ member ─────────────────────────────────┬─> joined ──> started ──> member
+//!        └─ uninitialized ── bootstraps or joins ───┘      └── leave ──> log closed, directory cleared ──> restart
 //! ```
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,7 +63,7 @@ type Slot<T> = Arc<Mutex<Option<T>>>;
 /// The start-up and exit state of a process.
 #[derive(Clone, Default)]
 pub struct Progress {
-    seat: Slot<LeaveContext>,
+    leave_context: Slot<LeaveContext>,
     member: Slot<Member>,
     leaving: Arc<AtomicBool>,
     end: Slot<ExitReason>,
@@ -103,20 +103,20 @@ impl Progress {
     /// Returns a task that repeats `pontoon leave` until it succeeds, or `None` if the node is not a member or already
     /// leaving.
     pub fn leave(&self, stop: watch::Sender<bool>) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let seat = get(&self.seat)?;
+        let context = get(&self.leave_context)?;
         if self.leaving.swap(true, Ordering::Relaxed) {
             return None;
         }
         let end = self.end.clone();
         Some(async move {
-            while seat.leave(Duration::from_millis(scaled(LEAVE_TIMEOUT_MS)), &[]).await.is_err() {
+            while context.leave(Duration::from_millis(scaled(LEAVE_TIMEOUT_MS)), &[]).await.is_err() {
                 tokio::time::sleep(LEAVE_RETRY_DELAY).await;
             }
             // After responding to the command, the daemon exits and clears its data.
             stop.send_replace(true);
             // Ignore a timeout: the log is no longer needed.
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, seat.cluster.shutdown()).await;
-            seat.cluster.erase().expect("clear the data directory");
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, context.cluster.shutdown()).await;
+            context.cluster.erase().expect("clear the data directory");
             put(&end, ExitReason::Left);
         })
     }
@@ -169,7 +169,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
     // A node that fails to start must still be able to leave.
     let (name, peers) = (me.name.clone(), wires.links.peers());
     put(
-        &progress.seat,
+        &progress.leave_context,
         LeaveContext {
             name,
             cluster: cluster.clone(),

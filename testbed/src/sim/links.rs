@@ -120,11 +120,11 @@ impl SimLinks {
                     Some(cluster) => cluster.install_snapshot(vote, file).await,
                     None => Err(none()),
                 }),
-                SimRequest::Node(octets) => {
+                SimRequest::Node(payload) => {
                     drop(cluster);
                     let rpc_handler = links.0.rpc_handler.get().cloned();
                     let Some(rpc_handler) = rpc_handler else { return };
-                    SimResponse::Node(rpc_handler(node, octets).await)
+                    SimResponse::Node(rpc_handler(node, payload).await)
                 }
             };
             let here = links.0.here;
@@ -245,7 +245,7 @@ impl RpcTransport for SimLinks {
             let host = self.0.network.lock().nodes.iter().position(|node| *node == Some(to));
             let unknown = || LinkError::Unreachable(format!("no link to node {to}"));
             match self.send_request(host.ok_or_else(unknown)?, SimRequest::Node(question), timeout).await? {
-                SimResponse::Node(octets) => Ok(octets),
+                SimResponse::Node(payload) => Ok(payload),
                 _ => Err(LinkError::Failed("unexpected response type".into())),
             }
         })

@@ -9,7 +9,7 @@ pub struct SimRng(u64);
 impl SimRng {
     /// Derives an independent stream for `purpose`, so that an extra draw in one place changes nothing elsewhere.
     pub fn derive(seed: u64, purpose: &str) -> SimRng {
-        let mut state = purpose.bytes().fold(seed, |state, octet| (state ^ u64::from(octet)).rotate_left(9));
+        let mut state = purpose.bytes().fold(seed, |state, byte| (state ^ u64::from(byte)).rotate_left(9));
         SimRng(libc::next(&mut state))
     }
 

@@ -218,12 +218,12 @@ impl<'a> Compiler<'a> {
 
     /// Returns the contents of a referenced file.
     fn file(&self, at: &Located<String>) -> Option<&'a Secret> {
-        let octets = self.source.files.get(&at.value);
-        if octets.is_none() {
+        let bytes = self.source.files.get(&at.value);
+        if bytes.is_none() {
             let text = format!("the file {:?} was not supplied", at.value);
             self.notes.error(Code::File, at.span.clone(), text);
         }
-        octets
+        bytes
     }
 
     /// Reports a certificate that is expired, not yet valid or about to expire. An invalid gateway certificate

@@ -106,12 +106,12 @@ impl<'a> Compiler<'a> {
                 let file = reference.required("file", &example);
                 reference.finish();
                 let file = file?;
-                let Some(octets) = self.source.files.get(&file.value) else {
+                let Some(bytes) = self.source.files.get(&file.value) else {
                     let text = format!("the file {:?} was not supplied", file.value);
                     self.notes.error(Code::File, file.span, text);
                     return None;
                 };
-                (Secret::from_slice(without_line_end(octets.as_bytes())), file.span)
+                (Secret::from_slice(without_line_end(bytes.as_bytes())), file.span)
             }
             other => return table.wrong_type(value, &example, other),
         };
@@ -187,7 +187,7 @@ impl<'a> Compiler<'a> {
 }
 
 /// Strips the trailing line ending that editors add, which is not part of the secret.
-fn without_line_end(octets: &[u8]) -> &[u8] {
-    let octets = octets.strip_suffix(b"\n").unwrap_or(octets);
-    octets.strip_suffix(b"\r").unwrap_or(octets)
+fn without_line_end(bytes: &[u8]) -> &[u8] {
+    let bytes = bytes.strip_suffix(b"\n").unwrap_or(bytes);
+    bytes.strip_suffix(b"\r").unwrap_or(bytes)
 }

@@ -223,7 +223,7 @@ remote_ts = ["10.20.0.0/33"]
 rekey     = { after = "10s", bytes = "lots" }
 [connections.lonely]
 local = { id = "gw*", auth = "psk", cert = "x" }
-remote = { id = "nobody", auth = "psk" }
+remote = { id = "absent", auth = "psk" }
 [connections.dynamic]
 local = { id = "gw", auth = "psk" }
 remote = { id = "branch1", auth = "psk" }

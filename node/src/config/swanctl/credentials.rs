@@ -71,8 +71,8 @@ impl CredentialDirs {
     }
 
     fn issuers(&self, list: &str) -> Vec<Vec<u8>> {
-        let octets = read_bounded(&self.0.join(list), CRL_LEN_MAX).unwrap_or_default();
-        RevocationList::issuers_of(&octets).unwrap_or_default()
+        let bytes = read_bounded(&self.0.join(list), CRL_LEN_MAX).unwrap_or_default();
+        RevocationList::issuers_of(&bytes).unwrap_or_default()
     }
 
     /// Finds a certificate in x509 and its matching private key.

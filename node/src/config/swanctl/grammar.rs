@@ -199,7 +199,7 @@ impl Files {
             }
             let room = TEXT_LEN_MAX.saturating_sub(self.text.all.len());
             let text = read_bounded(&path, room)
-                .and_then(|octets| String::from_utf8(octets).map_err(|_| "it is not UTF-8".to_owned()));
+                .and_then(|bytes| String::from_utf8(bytes).map_err(|_| "it is not UTF-8".to_owned()));
             match text {
                 Ok(text) => self.parse(&path, text, into, depth + 1),
                 Err(why) => self.diagnostics.push(Diagnostic::error(

@@ -99,14 +99,14 @@ fn masked(text: &Text, whole: &Section) -> String {
         }
         start += line.len();
     }
-    let mut octets = text.all.as_bytes().to_vec();
+    let mut bytes = text.all.as_bytes().to_vec();
     for span in spans {
-        for octet in octets.get_mut(span).into_iter().flatten().filter(|octet| !octet.is_ascii_whitespace()) {
-            *octet = b'*';
+        for byte in bytes.get_mut(span).into_iter().flatten().filter(|byte| !byte.is_ascii_whitespace()) {
+            *byte = b'*';
         }
     }
     // Characters are replaced completely or not at all, so the result is valid UTF-8.
-    String::from_utf8_lossy(&octets).into_owned()
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]

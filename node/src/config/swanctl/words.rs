@@ -80,7 +80,7 @@ pub fn decode_secret(text: &str) -> Option<Secret> {
             .map(|digit| digit.and_then(|digit| u8::try_from(digit).ok()))
             .collect::<Option<_>>()?;
         // As in strongSwan, an odd number of digits implies a leading zero.
-        digits.rchunks(2).rev().map(|pair| pair.iter().fold(0, |octet, digit| octet << 4 | digit)).collect()
+        digits.rchunks(2).rev().map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect()
     } else if let Some(text) = text.strip_prefix("0s").or(text.strip_prefix("0S")) {
         base64::engine::general_purpose::STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()?
     } else {

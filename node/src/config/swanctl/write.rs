@@ -489,7 +489,7 @@ impl Writer<'_> {
                 (_, true, _) | (.., "ppk") => all.iter().map(quoted).collect(),
                 _ => peers.into_iter().map(quoted).collect(),
             };
-            let Some(octets) = decode_secret(&value.text) else {
+            let Some(bytes) = decode_secret(&value.text) else {
                 self.refuse(
                     Code::Secret,
                     &value.span,
@@ -503,7 +503,7 @@ impl Writer<'_> {
             self.out.table(&["secrets", name], &secret.span);
             self.out.entry("ids", &format!("[{}]", ids.join(", ")), at);
             self.out.entry(key, &format!("{{ file = {} }}", quoted(&file)), &value.span);
-            self.out.files.insert(file, as_file(octets));
+            self.out.files.insert(file, as_file(bytes));
         }
     }
 

@@ -166,12 +166,12 @@ fn crls_come_from_files_and_urls() {
             .replace("auth = \"cert\" }", &format!("auth = \"cert\"{revocation} }}"));
         let files = [("corp-ca.pem", &*root.certificate), ("gw.pem", &own.certificate), ("gw.key", &own.key)];
         let mut source = source(&toml, &files);
-        for (name, octets) in [
+        for (name, bytes) in [
             ("corp.crl", root.revoke(&[7], (now_s - 9, now_s + 9))),
             ("old.crl", root.revoke(&[7, 8], (now_s - 9, now_s - 1))),
             ("other.crl", other.revoke(&[], (now_s - 9, now_s + 9))),
         ] {
-            source.files.insert(name.to_owned(), Secret::from(octets));
+            source.files.insert(name.to_owned(), Secret::from(bytes));
         }
         source
     };
