@@ -76,7 +76,7 @@ pub(crate) async fn member_with(
     let mailboxes = Mailboxes::default();
     let stop = watch::Sender::new(false);
     let wires = FailoverConfig {
-        port: mesh::MeshPort::open("127.0.0.1:0".parse().unwrap()).unwrap(),
+        port: mesh::MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap(),
         links: Arc::new(TlsLinks::bind("127.0.0.1:0".parse().unwrap(), &raft::timing::CI).await.unwrap()),
         timing: Timing::CI,
     };

@@ -76,6 +76,15 @@ impl Selectors {
     }
 }
 
+/// Returns whether the selectors admit an outbound packet, as `Selectors::admit_outbound` would. Does not allocate.
+pub fn admit_outbound(local: &[Selector], remote: &[Selector], flow: &Flow) -> bool {
+    let (source, destination) = ports(flow);
+    let admit = |selectors: &[Selector], address, port| {
+        selectors.iter().any(|selector| fit(&[Rule::new(selector)], flow, address, port) == Fit::Yes)
+    };
+    admit(local, flow.source, source) && admit(remote, flow.destination, destination)
+}
+
 impl Rule {
     fn new(selector: &Selector) -> Rule {
         let ports = if selector.any_port() {

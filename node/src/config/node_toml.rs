@@ -19,6 +19,9 @@ const HTTP: &str = "127.0.0.1:9477";
 const TUN: &str = "pontoon0";
 /// Maximum length of a device name: IFNAMSIZ minus the terminating NUL.
 const DEVICE_NAME_MAX: usize = 15;
+const WORKERS_MAX: usize = 64;
+/// The most workers that are started by default. The kernel copies each packet of protocol 50 for every worker.
+const DEFAULT_WORKERS_MAX: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
@@ -37,6 +40,8 @@ pub struct NodeConfig {
     pub inside: Link,
     pub tun: String,
     pub timing: Timing,
+    /// The number of packet threads.
+    pub workers: usize,
 }
 
 /// One side of the gateway.
@@ -124,6 +129,9 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         .required("advertise", "advertise = \"198.18.0.11:7400\"")
         .and_then(|text| advertised(&file, text));
     let data_dir = path(&mut file, "data_dir", base).unwrap_or_else(|| base.join(DATA_DIR));
+    let workers = file.integer("workers", 1..=WORKERS_MAX).unwrap_or_else(|| {
+        std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(DEFAULT_WORKERS_MAX))
+    });
 
     let mut control_socket = base.join(CONTROL_SOCKET);
     let mut http = HTTP.parse().ok();
@@ -168,6 +176,7 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         inside,
         tun,
         timing,
+        workers,
     })
 }
 

@@ -191,6 +191,25 @@ impl<'a, 'i> Reader<'a, 'i> {
         })
     }
 
+    /// Reads a whole number within `range`.
+    pub fn integer(&mut self, key: &'static str, range: std::ops::RangeInclusive<usize>) -> Option<usize> {
+        let value = self.value(key)?;
+        let DeValue::Integer(integer) = value.get_ref() else {
+            return self.wrong_type(value, "a whole number", value.get_ref());
+        };
+        let number = usize::from_str_radix(integer.as_str(), integer.radix())
+            .ok()
+            .filter(|number| range.contains(number));
+        if number.is_none() {
+            self.notes().error(
+                Code::Value,
+                value.span(),
+                format!("{key} must be from {} to {}", range.start(), range.end()),
+            );
+        }
+        number
+    }
+
     pub fn flag(&mut self, key: &'static str) -> Option<Located<bool>> {
         let value = self.value(key)?;
         match value.get_ref() {

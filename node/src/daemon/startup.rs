@@ -13,7 +13,7 @@ use crate::cluster::mesh;
 use crate::config::{self, NodeConfig};
 use crate::datapath::{self, DatapathHandle, Port, PortKind, Reports, SharedMacSides, Worker};
 use crate::error::{StartError, UserError};
-use crate::io::{EspSocket, OpenError, TunDevice, TunOptions, UdpSocket};
+use crate::io::{EspSocket, OpenError, Steering, TunDevice, TunOptions, UdpSocket};
 use crate::runtime::RaftRuntime;
 use crate::steering;
 
@@ -36,35 +36,43 @@ pub(super) async fn start_datapath(config: &NodeConfig) -> Result<(DatapathHandl
     }
 }
 
-/// Opens the TUN device and the sockets of all service addresses, and starts the worker that owns them.
+/// Opens a TUN queue and the sockets of all service addresses for each worker, and starts the workers.
 fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
-    let mtu = steering::MTU_DEFAULT as u16;
-    let tun = TunDevice::open(&TunOptions::new(&config.tun, mtu))
-        .map_err(|OpenError { source, .. }| StartError::tun(&config.tun, source))?;
-    let mut ports = Vec::new();
-    for address in &config.outside.addresses {
-        for (port, carries) in [(PORT_IKE, PortKind::Ike), (PORT_NAT_T, PortKind::NatT)] {
-            let local = SocketAddr::new(address.ip, port);
-            let socket = UdpSocket::open(local)
-                .map_err(|OpenError { source, .. }| StartError::bind(local, "udp", source))?;
-            ports.push(Port::new(local, carries, Box::new(socket)));
-        }
-        let local = SocketAddr::new(address.ip, 0);
-        let socket = EspSocket::open(address.ip).map_err(|OpenError { source, .. }| match source.kind() {
-            std::io::ErrorKind::PermissionDenied => StartError::NoCapability {
-                capability: "CAP_NET_RAW",
-                what_for: "receiving IP protocol 50 (ESP)".into(),
-            },
-            _ => StartError::bind(local, "esp", source),
-        })?;
-        ports.push(Port::new(local, PortKind::Esp, Box::new(socket)));
-    }
-    let failed = |source| StartError::Io { operation: "cannot start the datapath worker".into(), source };
     let is_shared = |link: &config::Link| link.steering == config::Steering::SharedMac;
     let shared_mac =
         SharedMacSides { outside: is_shared(&config.outside), inside: is_shared(&config.inside) };
-    let (handle, reports, _threads) =
-        datapath::start(vec![Worker { ports, inside: Box::new(tun), shared_mac }]).map_err(failed)?;
+    let options = TunOptions::new(&config.tun, steering::MTU_DEFAULT as u16);
+    let queues = TunDevice::open_queues(&options, config.workers)
+        .map_err(|OpenError { source, .. }| StartError::tun(&config.tun, source))?;
+    let mut workers: Vec<Worker> = queues
+        .into_iter()
+        .map(|queue| Worker { ports: Vec::new(), inside: Box::new(queue), shared_mac })
+        .collect();
+    for address in &config.outside.addresses {
+        for (port, carries) in [(PORT_IKE, PortKind::Ike), (PORT_NAT_T, PortKind::NatT)] {
+            let local = SocketAddr::new(address.ip, port);
+            let steering = Steering::by_segment(local.is_ipv6(), carries == PortKind::NatT, config.workers);
+            let sockets = UdpSocket::open_group(local, config.workers, &steering)
+                .map_err(|OpenError { source, .. }| StartError::bind(local, "udp", source))?;
+            for (worker, socket) in workers.iter_mut().zip(sockets) {
+                worker.ports.push(Port::new(local, carries, Box::new(socket)));
+            }
+        }
+        let local = SocketAddr::new(address.ip, 0);
+        for worker in &mut workers {
+            let socket =
+                EspSocket::open(address.ip).map_err(|OpenError { source, .. }| match source.kind() {
+                    std::io::ErrorKind::PermissionDenied => StartError::NoCapability {
+                        capability: "CAP_NET_RAW",
+                        what_for: "receiving IP protocol 50 (ESP)".into(),
+                    },
+                    _ => StartError::bind(local, "esp", source),
+                })?;
+            worker.ports.push(Port::new(local, PortKind::Esp, Box::new(socket)));
+        }
+    }
+    let failed = |source| StartError::Io { operation: "cannot start the packet workers".into(), source };
+    let (handle, reports, _threads) = datapath::start(workers).map_err(failed)?;
     Ok((handle, reports))
 }
 
@@ -92,7 +100,7 @@ pub(super) async fn listen(
 
 pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::MeshPort, StartError> {
     let advertise = config.advertise;
-    mesh::MeshPort::open(advertise)
+    mesh::MeshPort::open(advertise, config.workers)
         .map_err(|OpenError { source, .. }| StartError::bind(advertise, "udp", source))
 }
 

@@ -11,7 +11,7 @@ use ipsec::wire;
 
 use super::relay::RelayDrop;
 use crate::io;
-use crate::observe::{Direction, Metrics, Queue};
+use crate::observe::{Direction, Metrics};
 
 const ESP: usize = DropReason::ALL.len();
 const WIRE: usize = wire::DropReason::ALL.len();
@@ -34,7 +34,9 @@ pub struct Counters {
     pub waiting: AtomicU64,
     /// Packets relayed to the owner of their segment.
     pub relayed: AtomicU64,
-    /// Relayed packets dropped because the worker's queue was full. Incremented by the producer.
+    /// Packets handed off to the worker of their segment.
+    pub handed_off: AtomicU64,
+    /// Relayed or handed-off packets dropped because the worker's queue was full. Incremented by the producer.
     pub relay_lost: Arc<AtomicU64>,
     esp: [AtomicU64; ESP],
     wire: [AtomicU64; WIRE],
@@ -54,6 +56,7 @@ impl Default for Counters {
             block_waits: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
             relayed: AtomicU64::new(0),
+            handed_off: AtomicU64::new(0),
             relay_lost: Arc::default(),
             relay: [const { AtomicU64::new(0) }; RELAY],
             esp: [const { AtomicU64::new(0) }; ESP],
@@ -74,6 +77,7 @@ pub(super) struct LocalCounters {
     pub ike_out: u64,
     pub block_waits: u64,
     pub relayed: u64,
+    pub handed_off: u64,
     pub wire: [u64; WIRE],
     pub relay: [u64; RELAY],
     /// ESP drops that the table does not count itself.
@@ -102,6 +106,7 @@ impl Counters {
             (&self.block_waits, stats.block_waits),
             (&self.waiting, waiting as u64),
             (&self.relayed, stats.relayed),
+            (&self.handed_off, stats.handed_off),
         ] {
             shared.store(own, Relaxed);
         }
@@ -142,17 +147,17 @@ impl Counters {
     }
 
     /// Adds the increase since the last call to the metrics. `previous` holds the values of that call.
-    pub fn export(&self, metrics: &Metrics, previous: &mut CounterSnapshot) {
+    pub fn export(&self, metrics: &Metrics, worker: usize, previous: &mut CounterSnapshot) {
         let mut delta = |index: usize, now: u64| {
             let before = std::mem::replace(&mut previous.0[index], now);
             now.wrapping_sub(before)
         };
-        let packets_in = delta(0, self.packets_in.load(Relaxed));
-        metrics.esp(Direction::In, packets_in, delta(1, self.octets_in.load(Relaxed)));
-        let packets_out = delta(2, self.packets_out.load(Relaxed));
-        metrics.esp(Direction::Out, packets_out, delta(3, self.octets_out.load(Relaxed)));
+        let (octets_in, octets_out) =
+            (delta(1, self.octets_in.load(Relaxed)), delta(3, self.octets_out.load(Relaxed)));
+        metrics.esp(Direction::In, delta(0, self.packets_in.load(Relaxed)), octets_in);
+        metrics.esp(Direction::Out, delta(2, self.packets_out.load(Relaxed)), octets_out);
+        metrics.worker(worker, octets_in + octets_out, delta(6, self.handed_off.load(Relaxed)));
         metrics.esp_block_waits.inc_by(delta(4, self.block_waits.load(Relaxed)));
-        metrics.queue_length(Queue::Block, self.waiting.load(Relaxed) as usize);
         metrics.esp_relayed_packets.inc_by(delta(5, self.relayed.load(Relaxed)));
         for (index, (label, now)) in self.drops().enumerate() {
             let dropped = delta(TOTALS + index, now);
@@ -168,7 +173,7 @@ impl Counters {
 pub struct CounterSnapshot([u64; TOTALS + ESP + WIRE + IO + RELAY + 1]);
 
 /// Number of totals that `export` tracks besides the drops.
-const TOTALS: usize = 6;
+const TOTALS: usize = 7;
 
 impl Default for CounterSnapshot {
     fn default() -> Self {
@@ -199,11 +204,11 @@ mod tests {
         let mut stats = LocalCounters { packets_in: 3, ..LocalCounters::default() };
         drops.add(DropReason::Replay, 2);
         counters.publish(&stats, 0, &drops);
-        counters.export(&metrics, &mut previous);
+        counters.export(&metrics, 1, &mut previous);
         stats.packets_in = 5;
         counters.publish(&stats, 0, &drops);
-        counters.export(&metrics, &mut previous);
-        counters.export(&metrics, &mut previous);
+        counters.export(&metrics, 1, &mut previous);
+        counters.export(&metrics, 1, &mut previous);
         let text = metrics.encode().unwrap();
         assert!(text.contains("pontoon_esp_packets_total{direction=\"in\"} 5"), "{text}");
         assert!(text.contains("pontoon_esp_dropped_packets_total{reason=\"replay\"} 2"), "{text}");

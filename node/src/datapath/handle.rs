@@ -8,16 +8,17 @@ use std::thread::JoinHandle;
 
 use ipsec::esp::ChildStats;
 use ipsec::types::{ChildSpi, EspSeq, Segment};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::counters::Counters;
+use super::directory::Directory;
 use super::message::{WorkerCommand, WorkerReport};
 use super::ports::Port;
 use super::relay::{Inlet, inlet};
 use super::worker::{EventLoop, Next, Queues, Sources};
 use crate::datapath::lease::Lease;
 use crate::io::clock::{Clock, SystemClock};
-use crate::io::{Inside, Poller, Waker};
+use crate::io::{Inside, Poller, Waker, worker_of};
 
 /// Capacity of a worker's queue, in batches of commands. Senders wait when it is full.
 const COMMANDS_MAX: usize = 1_024;
@@ -58,7 +59,10 @@ pub struct WeakDatapathHandle(Weak<HandleState>);
 struct HandleState {
     workers: Vec<WorkerChannel>,
     stats: Mutex<HashMap<ChildSpi, Arc<ChildStats>>>,
-    inlet: Mutex<Option<Inlet>>,
+    inlet: Inlet,
+    directory: Directory,
+    /// Whether every node receives every packet on either side.
+    shared_mac: bool,
     lease: Lease,
 }
 
@@ -95,27 +99,36 @@ pub fn start(workers: Vec<Worker>) -> std::io::Result<(DatapathHandle, Reports, 
 /// Creates the workers without threads, for callers that drive the event loops themselves.
 pub fn prepare(workers: Vec<Worker>) -> std::io::Result<(DatapathHandle, Reports, Vec<UnspawnedWorker>)> {
     let (report, reports) = mpsc::channel(REPORTS_MAX);
-    let (mut channels, mut inlet_queues, mut unspawned) = (Vec::new(), Vec::new(), Vec::new());
-    let lease = Lease::default();
+    let (lease, directory) = (Lease::default(), Directory::default());
+    let shared_mac = workers.iter().any(|worker| worker.shared_mac != SharedMacSides::default());
+    let (mut channels, mut inlet_queues, mut parts) = (Vec::new(), Vec::new(), Vec::new());
     for worker in workers {
         let poller = Poller::new()?;
-        let waker = poller.waker();
         let (commands, queue) = mpsc::channel(COMMANDS_MAX);
         let (counters, woken) = (Arc::new(Counters::default()), Arc::new(AtomicBool::new(false)));
-        let queues =
-            Queues { commands: queue, reports: report.clone(), woken: woken.clone(), lease: lease.clone() };
-        let (inlet_queue, outlet) = inlet::channel(waker.clone(), woken.clone(), counters.relay_lost.clone());
+        let (inlet_queue, outlet) =
+            inlet::channel(poller.waker(), woken.clone(), counters.relay_lost.clone());
         inlet_queues.push(inlet_queue);
-        let event_loop = EventLoop::new(worker, SystemClock, counters.clone(), queues, outlet)?;
-        unspawned.push(UnspawnedWorker { event_loop, poller, woken: woken.clone() });
-        channels.push(WorkerChannel { commands: Some(commands), waker, woken, counters });
+        channels.push(WorkerChannel { commands: Some(commands), waker: poller.waker(), woken, counters });
+        parts.push((worker, poller, queue, outlet));
     }
-    let shared = HandleState {
-        workers: channels,
-        stats: Mutex::default(),
-        inlet: Mutex::new(Some(Inlet::new(inlet_queues))),
-        lease,
-    };
+    let (inlet, mut unspawned) = (Inlet::new(inlet_queues), Vec::new());
+    for (index, ((worker, poller, commands, outlet), channel)) in parts.into_iter().zip(&channels).enumerate()
+    {
+        let queues = Queues {
+            commands,
+            reports: report.clone(),
+            woken: channel.woken.clone(),
+            lease: lease.clone(),
+            directory: directory.clone(),
+            index,
+            inlet: inlet.clone(),
+        };
+        let event_loop = EventLoop::new(worker, SystemClock, channel.counters.clone(), queues, outlet)?;
+        unspawned.push(UnspawnedWorker { event_loop, poller, woken: channel.woken.clone() });
+    }
+    let shared =
+        HandleState { workers: channels, stats: Mutex::default(), inlet, directory, shared_mac, lease };
     Ok((DatapathHandle(Arc::new(shared)), reports, unspawned))
 }
 
@@ -141,8 +154,13 @@ impl DatapathHandle {
         if commands.is_empty() {
             return Ok(());
         }
+        if self.0.shared_mac && self.worker_count() > 1 && commands.iter().any(WorkerCommand::needs_catch_up)
+        {
+            // The segment's inner packets may be in any worker's TUN queue.
+            self.call_each(WorkerCommand::CatchUp).await?;
+        }
         self.forget_stats(&commands);
-        let channel = &self.0.workers[usize::from(segment.0) % self.0.workers.len()];
+        let channel = &self.0.workers[worker_of(segment, self.0.workers.len())];
         channel.commands.as_ref().ok_or(Stopped)?.send(commands).await.map_err(|_| Stopped)?;
         channel.wake();
         Ok(())
@@ -151,7 +169,7 @@ impl DatapathHandle {
     /// Like `send`, but does not wait. Returns false, and sends nothing, if the queue is full.
     pub fn try_send(&self, segment: Segment, commands: Vec<WorkerCommand>) -> bool {
         self.forget_stats(&commands);
-        let channel = &self.0.workers[usize::from(segment.0) % self.0.workers.len()];
+        let channel = &self.0.workers[worker_of(segment, self.0.workers.len())];
         let taken = channel.commands.as_ref().is_some_and(|queue| queue.try_send(commands).is_ok());
         channel.wake();
         taken
@@ -203,9 +221,14 @@ impl DatapathHandle {
         self.0.lease.holds(SystemClock.now())
     }
 
-    /// Takes the inlet for frames from other nodes. Only the first call returns it.
-    pub fn inlet(&self) -> Option<Inlet> {
-        self.0.inlet.lock().unwrap_or_else(PoisonError::into_inner).take()
+    /// Returns an inlet for frames from other nodes.
+    pub fn inlet(&self) -> Inlet {
+        self.0.inlet.clone()
+    }
+
+    /// Returns the directory of the cluster's IKE SAs, which the workers read.
+    pub fn directory(&self) -> &Directory {
+        &self.0.directory
     }
 
     /// Returns the number of workers.
@@ -221,6 +244,21 @@ impl DatapathHandle {
         for (index, channel) in self.0.workers.iter().enumerate() {
             channel.commands.as_ref().ok_or(Stopped)?.send(commands(index)).await.map_err(|_| Stopped)?;
             channel.wake();
+        }
+        Ok(())
+    }
+
+    /// Sends every worker a command with a reply channel, and waits for all replies.
+    pub async fn call_each(&self, command: fn(oneshot::Sender<()>) -> WorkerCommand) -> Result<(), Stopped> {
+        let mut replies = Vec::new();
+        self.send_each(|_| {
+            let (sender, reply) = oneshot::channel();
+            replies.push(reply);
+            vec![command(sender)]
+        })
+        .await?;
+        for reply in replies {
+            reply.await.map_err(|_| Stopped)?;
         }
         Ok(())
     }

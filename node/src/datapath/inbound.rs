@@ -18,7 +18,6 @@ use tokio::sync::mpsc;
 use super::counters::LocalCounters;
 use super::message::WorkerReport;
 use super::ports::{self, PortKind};
-use super::relay::RelayDrop;
 use super::relay::frame::RelayPayload;
 use super::worker::{EventLoop, WorkerCore};
 use crate::io::clock::Clock;
@@ -60,13 +59,8 @@ impl<C: Clock> EventLoop<C> {
                 let payload = RelayPayload::Outer { carries, peer: datagram.peer, local: local.ip() };
                 // The socket filter checks only the first packet of an aggregate, so the owner may not have received
                 // the others.
-                if core.held.is_open(segment) {
-                    core.hold(segment, payload, datagram.tos, octets);
-                } else if core.shared_mac.outside && !datagram.aggregated {
-                    core.stats.count_relay(RelayDrop::SeenByAll);
-                } else {
-                    core.relay_outer(segment, payload, datagram.tos, octets);
-                }
+                let seen_by_all = core.shared_mac.outside && !datagram.aggregated;
+                core.pass_on(segment, payload, datagram.tos, seen_by_all, octets);
                 continue;
             }
             match class {

@@ -2,7 +2,6 @@
 
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Event, Install, MigratedChild};
-use ipsec::policy::Selector;
 use ipsec::record::{Block, Path};
 use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
 
@@ -39,7 +38,7 @@ pub enum WorkerCommand {
     /// Send IKE messages, after the preceding commands have taken effect.
     Send(Vec<Datagram>),
     /// Set the link for relaying to other nodes.
-    Link(RelayLink),
+    Link(Box<dyn RelayLink>),
     /// Update the owners of these segments; `None` means unowned.
     Owners(Vec<(Segment, Option<Owner>)>),
     /// Start a migration to this node: hold the segment's packets until `Release`.
@@ -55,10 +54,22 @@ pub enum WorkerCommand {
     Close { segment: Segment, next: Owner, closed: oneshot::Sender<ClosedSegment> },
     /// Reply when executed, which shows that the worker's loop is running.
     Ping(oneshot::Sender<()>),
-    /// Set the remote selectors of an IKE SA, whichever node serves it. An empty list removes the SA.
-    RemoteSelectors { ike: Spi, remote: Vec<Selector> },
+    /// Reply once all packets received so far are processed or handed off, on the sides in mode `shared-mac`.
+    CatchUp(oneshot::Sender<()>),
     /// Set the traps that initiate a connection for packets without an SA.
     Traps(Vec<Trap>),
+}
+
+impl WorkerCommand {
+    /// Returns whether all packets received so far must be processed first, in mode `shared-mac`. Before `Close`, the
+    /// next owner has dropped its copies of them. Before `Release`, the previous owner may have forwarded its copies.
+    pub(super) fn needs_catch_up(&self) -> bool {
+        match self {
+            WorkerCommand::Close { .. } | WorkerCommand::CatchUp(_) => true,
+            WorkerCommand::Release { forwarded, .. } => !forwarded.digests.is_empty(),
+            _ => false,
+        }
+    }
 }
 
 /// The datapath state that the next owner of a segment needs.

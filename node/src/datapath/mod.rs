@@ -1,7 +1,7 @@
 //! The datapath: worker threads that own the sockets and TUN queues, and the handle that controls them.
 //!
 //! ```text
-//!   control (tokio)                                        worker 0..N (threads; segment mod N)
+//!   control (tokio)                                        worker 0..N (threads; `io::worker_of` a segment)
 //!     DatapathHandle ── Vec<WorkerCommand> ── queue ──>    commands ─> esp::Table
 //!                                                          sockets ─> classify ─┬─ ESP ─> open ─> TUN
 //!                                                                               └─ IKE ─┐
@@ -23,7 +23,8 @@
 //! | `counters` | statistics that other threads can read |
 //! | `worker` | the event loop |
 //! | `inbound`, `outbound` | packet processing in each direction |
-//! | `relay` | relaying packets to their segment's owner, and receiving relayed packets |
+//! | `relay` | passing packets to the node and worker that serve their segment |
+//! | `directory` | the segment of an inner packet, among all SAs of the cluster |
 //! | `ports` | the sockets, by local address and protocol |
 //! | `held` | packets for segments that are migrating to this node |
 //! | `early` | packets for Child SAs that are about to be installed |
@@ -31,6 +32,7 @@
 //! | `traps` | inner packets that trigger a connection |
 
 mod counters;
+pub mod directory;
 mod early;
 mod handle;
 pub mod held;

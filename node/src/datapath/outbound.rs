@@ -20,7 +20,6 @@ use ipsec::types::{ChildSpi, Millis};
 use super::counters::LocalCounters;
 use super::held::Forwarded;
 use super::ports::{self, Port};
-use super::relay::RelayDrop;
 use super::relay::frame::RelayPayload;
 use super::waiting::WaitQueues;
 use super::worker::{EventLoop, WorkerCore};
@@ -38,29 +37,27 @@ impl<C: Clock> EventLoop<C> {
     /// Processes one batch from the TUN device. Returns false if the device was empty.
     pub fn process_outbound(&mut self, now: Millis) -> io::Result<bool> {
         let packets = self.inside.receive(&mut self.read)?;
-        for index in 0..packets {
-            let Ok(flow) = Flow::of(self.read.packet(index)) else {
-                self.core.stats.drops.count(DropReason::Malformed);
+        // Without traps, a packet that its destination's only SA does not admit is dropped wherever it is processed.
+        let exact = !self.core.traps.is_empty();
+        let directory = self.directory.read();
+        self.flows.clear();
+        self.flows.extend((0..packets).map(|index| {
+            let flow = Flow::of(self.read.packet(index)).ok()?;
+            Some((flow, directory.segment(&flow, exact)))
+        }));
+        drop(directory);
+        let EventLoop { core, read, flows, .. } = self;
+        for (index, found) in flows.iter().enumerate() {
+            let (Some((flow, segment)), Ok(mut packets)) = (found, read.segments(index)) else {
+                core.stats.drops.count(DropReason::Malformed);
                 continue;
             };
-            let EventLoop { core, read, .. } = self;
-            let table = &core.table;
-            let remote_segment =
-                core.relay.remote_segment(flow.destination, |segment| table.served(segment).is_some());
-            match (read.segments(index), remote_segment) {
-                (Ok(mut segments), None) => core.send(now, &flow, &mut segments),
-                (Ok(mut segments), Some(segment)) if core.held.is_open(segment) => {
-                    while let Some(packet) = segments.next() {
-                        core.hold(segment, RelayPayload::Inner, flow.tos, packet);
-                    }
-                }
-                (Ok(mut segments), Some(_)) if core.shared_mac.inside => {
-                    while segments.next().is_some() {
-                        core.stats.count_relay(RelayDrop::SeenByAll);
-                    }
-                }
-                (Ok(mut segments), Some(segment)) => core.relay_inner(segment, &flow, &mut segments),
-                (Err(_), _) => core.stats.drops.count(DropReason::Malformed),
+            let Some(segment) = segment.filter(|segment| !core.serves(*segment)) else {
+                core.send(now, flow, &mut packets);
+                continue;
+            };
+            while let Some(packet) = packets.next() {
+                core.pass_on(segment, RelayPayload::Inner, flow.tos, core.shared_mac.inside, packet);
             }
         }
         Ok(packets > 0)

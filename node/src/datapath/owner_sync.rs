@@ -1,10 +1,6 @@
-//! Sends the packet workers each segment's owner and each IKE SA's remote networks, as recorded in the log. Workers use
-//! these to relay packets that belong to another node.
-//!
-//! A single node sends only its ownership: nothing needs relaying, and its SAs are already in the workers' tables. The
-//! workers also get the configuration's traps, by which a packet without an SA initiates a connection.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Keeps the packet workers' view of the log current: each segment's owner, and the directory of all IKE SAs. Workers
+//! use these to pass a packet to the node and worker that serve it. They also get the configuration's traps, by which a
+//! packet without an SA initiates a connection.
 
 use ipsec::policy::Selector;
 use ipsec::types::{Segment, Spi};
@@ -17,13 +13,13 @@ use crate::datapath::relay::Owner;
 use crate::datapath::traps::Trap;
 use crate::datapath::{DatapathHandle, Stopped, WorkerCommand};
 
-/// IKE SAs per batch of commands. Workers process packets between batches.
+/// IKE SAs per update of the directory. Workers process packets between updates.
 const SAS_PER_BATCH: usize = 256;
 
 /// Runs until the cluster shuts down or the workers stop.
 pub async fn run(cluster: Cluster, worker: DatapathHandle, gateway: CurrentGateway) {
     let (mut applied, mut enforced) = (cluster.applied(), gateway.enforced());
-    let mut sync = OwnerSync { me: cluster.node(), worker, sent: None };
+    let sync = OwnerSync { me: cluster.node(), worker };
     let mut result = sync.sync_all(&cluster.state()).await;
     // Treat the configuration already in force as a change.
     enforced.mark_changed();
@@ -45,25 +41,19 @@ pub async fn run(cluster: Cluster, worker: DatapathHandle, gateway: CurrentGatew
 struct OwnerSync {
     me: NodeId,
     worker: DatapathHandle,
-    /// The IKE SAs sent to the workers, or `None` while this node is the only member.
-    sent: Option<BTreeSet<Spi>>,
 }
 
 impl OwnerSync {
-    async fn sync_all(&mut self, state: &State) -> Result<(), Stopped> {
+    async fn sync_all(&self, state: &State) -> Result<(), Stopped> {
         self.sync_owners(state, &Segment::all().collect::<Vec<_>>()).await?;
-        if state.members().len() < 2 {
-            return Ok(());
-        }
-        let now: BTreeSet<Spi> = state.records().map(|record| record.spi).collect();
-        let gone: Vec<Spi> = self.sent.get_or_insert_default().difference(&now).copied().collect();
-        self.sync_sas(state, gone.into_iter().chain(now)).await
+        let mut spis = self.worker.directory().spis();
+        spis.retain(|spi| state.record(*spi).is_none());
+        spis.extend(state.records().map(|record| record.spi));
+        self.sync_sas(state, &spis).await;
+        Ok(())
     }
 
-    async fn on_applied(&mut self, state: &State, touched: &[Touched]) -> Result<(), Stopped> {
-        if self.sent.is_none() && state.members().len() > 1 {
-            return self.sync_all(state).await;
-        }
+    async fn on_applied(&self, state: &State, touched: &[Touched]) -> Result<(), Stopped> {
         let of_segment = |touched: &Touched| match touched {
             Touched::Segment(segment) => Some(*segment),
             _ => None,
@@ -73,7 +63,8 @@ impl OwnerSync {
             _ => None,
         };
         self.sync_owners(state, &touched.iter().filter_map(of_segment).collect::<Vec<_>>()).await?;
-        self.sync_sas(state, touched.iter().filter_map(of_sa)).await
+        self.sync_sas(state, &touched.iter().filter_map(of_sa).collect::<Vec<_>>()).await;
+        Ok(())
     }
 
     async fn sync_owners(&self, state: &State, segments: &[Segment]) -> Result<(), Stopped> {
@@ -92,34 +83,14 @@ impl OwnerSync {
         self.worker.broadcast(|| WorkerCommand::Owners(owners.clone())).await
     }
 
-    async fn sync_sas(&mut self, state: &State, spis: impl Iterator<Item = Spi>) -> Result<(), Stopped> {
-        let Some(result) = &mut self.sent else { return Ok(()) };
-        let mut batch: BTreeMap<Spi, Vec<Selector>> = BTreeMap::new();
-        for spi in spis {
-            let remote = remote_of(state, spi);
-            if remote.is_empty() {
-                result.remove(&spi)
-            } else {
-                result.insert(spi)
-            };
-            batch.insert(spi, remote);
+    async fn sync_sas(&self, state: &State, spis: &[Spi]) {
+        for batch in spis.chunks(SAS_PER_BATCH) {
+            self.worker.directory().update(batch.iter().map(|&spi| (spi, state.record(spi).cloned())));
             if batch.len() == SAS_PER_BATCH {
-                send_batch(&self.worker, std::mem::take(&mut batch)).await?;
+                tokio::task::yield_now().await;
             }
         }
-        send_batch(&self.worker, batch).await
     }
-}
-
-async fn send_batch(worker: &DatapathHandle, batch: BTreeMap<Spi, Vec<Selector>>) -> Result<(), Stopped> {
-    if batch.is_empty() {
-        return Ok(());
-    }
-    let command = |(&ike, remote): (&Spi, &Vec<Selector>)| WorkerCommand::RemoteSelectors {
-        ike,
-        remote: remote.clone(),
-    };
-    worker.send_each(|_| batch.iter().map(command).collect()).await
 }
 
 /// Returns the remote selectors of an IKE SA's Child SAs, or none if the SA is gone.

@@ -14,6 +14,7 @@ use ipsec::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 use tokio::sync::mpsc;
 
 use super::counters::Counters;
+use super::directory::{Children, Directory};
 use super::handle::{REPORTS_MAX, SharedMacSides, Worker};
 use super::message::{WorkerCommand, WorkerReport};
 use super::ports::{Port, PortKind};
@@ -29,6 +30,7 @@ mod floods;
 mod moves;
 mod relay;
 mod traps;
+mod workers;
 
 const SEGMENT: Segment = Segment(7);
 const EPOCH: Epoch = Epoch(3);
@@ -49,6 +51,7 @@ struct TestWorker {
     esp: OutsideHandle,
     inside: InsideHandle,
     inlet: Inlet,
+    directory: Directory,
     client: Table,
 }
 
@@ -135,8 +138,34 @@ fn client() -> Table {
     table
 }
 
+impl Children for Vec<ChildRecord> {
+    fn children(&self) -> &[ChildRecord] {
+        self
+    }
+}
+
 impl TestWorker {
     fn new() -> TestWorker {
+        let [worker] = TestWorker::of_one_node();
+        worker
+    }
+
+    /// Creates the workers of one node.
+    fn of_one_node<const N: usize>() -> [TestWorker; N] {
+        let channel = |_| inlet::channel(Poller::new().unwrap().waker(), Arc::default(), Arc::default());
+        let (queues, mut outlets): (Vec<_>, Vec<_>) = (0..N).map(channel).unzip();
+        let (inlet, directory) = (Inlet::new(queues), Directory::default());
+        std::array::from_fn(|index| {
+            TestWorker::with(index, inlet.clone(), outlets.remove(0), directory.clone())
+        })
+    }
+
+    /// Enters an IKE SA with these Child SAs in the directory.
+    fn enter(&self, ike: Spi, children: Vec<ChildRecord>) {
+        self.directory.update([(ike, Some(Arc::new(children)))]);
+    }
+
+    fn with(index: usize, inlet: Inlet, outlet: inlet::Outlet, directory: Directory) -> TestWorker {
         let (ike, ike_handle) = FakeOutside::new();
         let (nat_t, nat_t_handle) = FakeOutside::new();
         let (esp, esp_handle) = FakeOutside::new();
@@ -150,11 +179,17 @@ impl TestWorker {
         let (report, reports) = mpsc::channel(REPORTS_MAX);
         let woken = Arc::new(AtomicBool::new(false));
         let lease = Lease::default();
-        let queues = Queues { commands: queue, reports: report, woken, lease: lease.clone() };
+        let queues = Queues {
+            commands: queue,
+            reports: report,
+            woken,
+            lease: lease.clone(),
+            directory: directory.clone(),
+            index,
+            inlet: inlet.clone(),
+        };
         let (clock, counters) = (ManualClock::default(), Arc::new(Counters::default()));
         clock.advance(1_000);
-        let (inlet_queue, outlet) =
-            inlet::channel(Poller::new().unwrap().waker(), Arc::default(), Arc::default());
         let worker = Worker { ports, inside: Box::new(inside), shared_mac: SharedMacSides::default() };
         let event_loop = EventLoop::new(worker, clock.clone(), counters.clone(), queues, outlet).unwrap();
         TestWorker {
@@ -168,7 +203,8 @@ impl TestWorker {
             nat_t: nat_t_handle,
             esp: esp_handle,
             inside: inside_handle,
-            inlet: Inlet::new(vec![inlet_queue]),
+            inlet,
+            directory,
             client: client(),
         }
     }

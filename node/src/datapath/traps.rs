@@ -78,6 +78,10 @@ impl Traps {
         self.waiting.expire(now)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     pub fn is_idle(&self) -> bool {
         self.waiting.len() == 0
     }

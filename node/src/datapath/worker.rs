@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::counters::{Counters, LocalCounters};
+use super::directory::Directory;
 use super::early::EarlyPackets;
 use super::handle::{SharedMacSides, Worker};
 use super::held::{Forwarded, ForwardedLog, HeldPackets};
@@ -19,7 +20,7 @@ use super::message::{ClosedSegment, WorkerCommand, WorkerReport};
 use super::outbound::{IcmpReplies, SinglePacket};
 use super::ports::{self, Port, PortKind};
 use super::relay::frame::RelayPayload;
-use super::relay::inlet::Outlet;
+use super::relay::inlet::{Frames, Inlet, Outlet};
 use super::relay::{Owner, Relay, RelayDrop};
 use super::traps::Traps;
 use super::waiting::WaitQueues;
@@ -49,6 +50,10 @@ pub(super) struct Queues {
     /// Set by a thread that wakes the worker, and cleared before the commands are read.
     pub woken: Arc<AtomicBool>,
     pub lease: Lease,
+    pub directory: Directory,
+    /// The index of this worker, and its inlet to all workers.
+    pub index: usize,
+    pub inlet: Inlet,
 }
 
 /// The worker state that both directions share.
@@ -81,6 +86,10 @@ pub(super) struct EventLoop<C> {
     pub coalescer: Coalescer,
     pub inbox: Inbox,
     pub outlet: Outlet,
+    pub from_link: Frames,
+    pub directory: Directory,
+    /// The flow and segment of each packet in `read`, or `None` for a malformed packet.
+    pub flows: Vec<Option<(Flow, Option<Segment>)>>,
     queues: Queues,
     counters: Arc<Counters>,
     audited: Option<Millis>,
@@ -90,7 +99,7 @@ pub(super) struct EventLoop<C> {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Sources<'a> {
     All,
-    /// Poller tokens: the port indices, followed by one for the TUN device.
+    /// Poller tokens: the port indices, followed by one for the TUN device and one for the relay link.
     Some(&'a [u32]),
 }
 
@@ -111,7 +120,15 @@ impl<C: Clock> EventLoop<C> {
         queues: Queues,
         outlet: Outlet,
     ) -> std::io::Result<EventLoop<C>> {
-        let Worker { ports, inside, shared_mac } = worker;
+        let Worker { mut ports, inside, shared_mac } = worker;
+        let relay = Relay::new(queues.index, queues.inlet.clone());
+        if Segment::all().any(|segment| relay.is_other_workers(segment)) {
+            // Every raw socket receives a copy of each packet.
+            let own = KeptSegments::of(Segment::all().filter(|segment| !relay.is_other_workers(*segment)));
+            for port in ports.iter_mut().filter(|port| port.carries == PortKind::Esp) {
+                port.outside.set_filter(&own, false)?;
+            }
+        }
         let coalescer = Coalescer::new(inside.offload());
         Ok(EventLoop {
             core: WorkerCore {
@@ -121,7 +138,7 @@ impl<C: Clock> EventLoop<C> {
                 traps: Traps::default(),
                 stats: LocalCounters::default(),
                 replies: IcmpReplies::default(),
-                relay: Relay::new(),
+                relay,
                 held: HeldPackets::default(),
                 early: EarlyPackets::default(),
                 watched: ForwardedLog::default(),
@@ -137,6 +154,9 @@ impl<C: Clock> EventLoop<C> {
             coalescer,
             inbox: Inbox::default(),
             outlet,
+            from_link: Frames::default(),
+            directory: queues.directory.clone(),
+            flows: Vec::new(),
             queues,
             counters,
             audited: None,
@@ -168,6 +188,12 @@ impl<C: Clock> EventLoop<C> {
             match self.run_once(Sources::Some(ready.tokens()))? {
                 Next::Wait(ms) => timeout = ms,
                 Next::Exit => return Ok(()),
+            }
+            let relay = &mut self.core.relay;
+            if std::mem::take(&mut relay.link_changed)
+                && let Some(fd) = relay.link.as_ref().and_then(|link| link.fd())
+            {
+                poller.add(fd, self.core.ports.len() as u32 + 1)?;
             }
         }
     }
@@ -223,7 +249,10 @@ impl<C: Clock> EventLoop<C> {
                 self.process_inbound(port, now)?;
             }
         }
-        self.process_relayed(now);
+        self.process_inlet(now);
+        if sources.contains(ports + 1) {
+            self.process_link(now)?;
+        }
         if sources.contains(ports) {
             self.process_outbound(now)?;
         }
@@ -249,6 +278,14 @@ impl<C: Clock> EventLoop<C> {
                 packets => discarded += packets as u64,
             }
         }
+        if let Some(link) = &mut self.core.relay.link {
+            let mut left = DRAIN_BATCHES_MAX;
+            while left > 0 && link.receive(&mut self.received, &mut self.from_link)? {
+                discarded += self.from_link.ranges.len() as u64;
+                self.from_link.clear();
+                left -= 1;
+            }
+        }
         if let Some(frames) = self.outlet.take() {
             discarded += frames.ranges.len() as u64;
             self.outlet.recycle(frames);
@@ -263,10 +300,13 @@ impl<C: Clock> EventLoop<C> {
         if !core.shared_mac.outside || !std::mem::take(&mut core.served_changed) {
             return Ok(());
         }
-        let is_wanted =
-            |segment: &Segment| core.table.served(*segment).is_some() || core.held.is_open(*segment);
-        let kept = KeptSegments::of(Segment::all().filter(is_wanted));
         for port in &mut core.ports {
+            // A datagram reaches only one worker's UDP socket, so a misdirected one must pass to be handed off.
+            let is_wanted = |segment: &Segment| match core.relay.is_other_workers(*segment) {
+                true => port.carries != PortKind::Esp,
+                false => core.table.served(*segment).is_some() || core.held.is_open(*segment),
+            };
+            let kept = KeptSegments::of(Segment::all().filter(is_wanted));
             port.outside.set_filter(&kept, port.carries == PortKind::NatT)?;
         }
         Ok(())
@@ -278,7 +318,7 @@ impl<C: Clock> EventLoop<C> {
         for _ in 0..COMMANDS_PER_ITERATION {
             match self.queues.commands.try_recv() {
                 Ok(commands) => {
-                    if commands.iter().any(|command| matches!(command, WorkerCommand::Close { .. })) {
+                    if commands.iter().any(WorkerCommand::needs_catch_up) {
                         self.catch_up(now)?;
                     }
                     commands.into_iter().for_each(|command| self.core.execute(command, now));
@@ -290,13 +330,13 @@ impl<C: Clock> EventLoop<C> {
         Ok(Some(true))
     }
 
-    /// Processes all packets received so far, before a segment is closed. In mode `shared-mac` the next owner has
-    /// dropped its copies of packets that arrived before `Open`, so this node must process them, however late.
+    /// Processes all packets received so far on the sides in mode `shared-mac`; see `WorkerCommand::needs_catch_up`.
     fn catch_up(&mut self, now: Millis) -> std::io::Result<()> {
         let SharedMacSides { outside, inside } = self.core.shared_mac;
         if !self.core.holds_lease() {
             return Ok(());
         }
+        self.process_inlet(now);
         let ports = if outside { self.core.ports.len() } else { 0 };
         for port in 0..ports {
             let mut left = DRAIN_BATCHES_MAX;
@@ -308,6 +348,7 @@ impl<C: Clock> EventLoop<C> {
         while left > 0 && self.process_outbound(now)? {
             left -= 1;
         }
+        self.core.flush_relay();
         Ok(())
     }
 
@@ -360,6 +401,7 @@ impl<C: Clock> EventLoop<C> {
         self.counters.publish(&core.stats, core.waiting.len(), &drops);
         let mut io = *self.inside.drops();
         core.ports.iter().for_each(|port| io.merge(port.outside.drops()));
+        core.relay.link.iter().for_each(|link| io.merge(&link.drops()));
         self.counters.publish_io(&io);
     }
 }
@@ -457,13 +499,9 @@ impl<C: Clock> WorkerCore<C> {
                 let _ = closed.send(self.close(segment, next, now));
                 Ok(())
             }
-            WorkerCommand::Ping(reply) => {
+            WorkerCommand::Ping(reply) | WorkerCommand::CatchUp(reply) => {
                 // The caller may have stopped waiting.
                 let _ = reply.send(());
-                Ok(())
-            }
-            WorkerCommand::RemoteSelectors { ike, remote } => {
-                self.relay.set_remote_selectors(ike, remote);
                 Ok(())
             }
             WorkerCommand::Traps(traps) => {

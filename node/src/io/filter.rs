@@ -1,16 +1,16 @@
-//! Kernel socket filter that drops packets of segments owned by other nodes, for setups in which every node receives
-//! every packet.
+//! Classic BPF programs that act on a packet's segment: the filter that drops packets of other nodes or workers, and the
+//! program that steers a datagram to its worker's socket.
 //!
 //! ```text
 //!   protocol 50   SPI ──────────────────────────────────────────────┐
 //!   UDP 4500      SPI ──────────────────────────────────────────────┤
-//!                 0000, then as UDP 500                             ├─ segment ─ one bit of 256 ─ keep or drop
+//!                 0000, then as UDP 500                             ├─ segment ─ keep or drop; worker
 //!   UDP 500       Initiator flag clear: SPIi; set: SPIr, if not 0 ──┤
 //!                 SPIr = 0: hash of source address, port and SPIi ──┘
 //! ```
 //!
-//! The filter is classic BPF attached to the socket. It runs after IP reassembly, needs no additional capability, and
-//! is replaced as a whole when segment ownership changes. Packets too short to classify are dropped.
+//! Both run after IP reassembly and need no additional capability. The filter is replaced as a whole when segment
+//! ownership changes. Packets too short to classify are dropped by the filter, and steered to the first socket.
 
 use ipsec::spec::{IKE_AT_FLAGS, IKE_AT_SPI_R, IKE_FLAG_INITIATOR};
 use ipsec::types::Segment;
@@ -34,10 +34,33 @@ impl KeptSegments {
     }
 }
 
+/// Multiplying by this spreads consecutive segments, and also every second to seventh one, evenly over the workers.
+const SPREAD: u8 = 75;
+
+/// Returns the index of the worker that serves `segment`.
+pub fn worker_of(segment: Segment, workers: usize) -> usize {
+    (usize::from(segment.0.wrapping_mul(SPREAD)) * workers) >> 8
+}
+
 const UDP_HEADER: u32 = 8;
 const MARKER: u32 = 4;
 
-/// Builds the program for a socket. `marked` is true for UDP 4500, where IKE follows the non-ESP marker.
+/// What a program does with the packet's segment.
+#[derive(Clone, Copy)]
+enum Action<'a> {
+    Keep(&'a KeptSegments),
+    Steer { workers: usize },
+}
+
+/// The offsets at which a program finds the parts of a UDP datagram.
+#[derive(Clone, Copy)]
+struct Offsets {
+    ipv6: bool,
+    source_port: u32,
+    payload: u32,
+}
+
+/// Builds the filter for a socket. `marked` is true for UDP 4500, where IKE follows the non-ESP marker.
 pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &KeptSegments) -> Vec<SockFilter> {
     let mut code = Program::default();
     match (kind, ipv6) {
@@ -52,18 +75,39 @@ pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &KeptSegments)
             code.keep(kept);
         }
         (Kind::Udp, _) => {
-            if marked {
-                code.op(LOAD_WORD, UDP_HEADER);
-                let ike = code.branch(JUMP_EQUAL, 0, |code| {
-                    code.op(LOAD_BYTE, UDP_HEADER);
-                    code.keep(kept);
-                });
-                code.resolve(ike);
-            }
-            code.ike(if marked { UDP_HEADER + MARKER } else { UDP_HEADER }, ipv6, kept);
+            code.udp(Offsets { ipv6, source_port: 0, payload: UDP_HEADER }, marked, Action::Keep(kept))
         }
     }
     code.0
+}
+
+/// A program that returns the index of a socket in a SO_REUSEPORT group. It sees the UDP payload at offset 0.
+#[derive(Debug)]
+pub struct Steering(pub(super) Vec<SockFilter>);
+
+impl Steering {
+    /// Steers IKE and ESP to the socket of `worker_of` their segment. An initial IKE request with IP options or
+    /// extension headers may reach another worker, which hands it off.
+    pub fn by_segment(ipv6: bool, marked: bool, workers: usize) -> Steering {
+        let mut code = Program::default();
+        let source_port = NETWORK_HEADER + if ipv6 { 40 } else { 20 };
+        code.udp(Offsets { ipv6, source_port, payload: 0 }, marked, Action::Steer { workers });
+        Steering(code.0)
+    }
+
+    /// Steers datagrams whose octet at `kind_at` is at least `first_kind` to one of the `others` sockets after the
+    /// first, by the following octet. All other datagrams go to the first socket.
+    pub fn by_kind(kind_at: u32, first_kind: u8, others: usize) -> Steering {
+        let mut code = Program::default();
+        code.op(LOAD_BYTE, kind_at);
+        let matches = code.branch(JUMP_AT_LEAST, first_kind.into(), |code| code.op(RETURN, 0));
+        code.resolve(matches);
+        code.op(LOAD_BYTE, kind_at + 1);
+        code.op(MODULO, others as u32);
+        code.op(ADD, 1);
+        code.op(RETURN_A, 0);
+        Steering(code.0)
+    }
 }
 
 #[derive(Default)]
@@ -93,14 +137,27 @@ impl Program {
         self.0[jump] = SockFilter::new(JUMP, 0, 0, over as u32);
     }
 
+    /// Emits the code for a UDP datagram (RFC 3948, 2).
+    fn udp(&mut self, offsets: Offsets, marked: bool, action: Action<'_>) {
+        if marked {
+            self.op(LOAD_WORD, offsets.payload);
+            let ike = self.branch(JUMP_EQUAL, 0, |code| {
+                code.op(LOAD_BYTE, offsets.payload);
+                code.finish(action);
+            });
+            self.resolve(ike);
+        }
+        self.ike(offsets.payload + if marked { MARKER } else { 0 }, offsets, action);
+    }
+
     /// Emits the code for an IKE message whose header is at offset `at` (RFC 7296, 3.1).
-    fn ike(&mut self, at: u32, ipv6: bool, kept: &KeptSegments) {
+    fn ike(&mut self, at: u32, offsets: Offsets, action: Action<'_>) {
         self.op(LOAD_BYTE, at + IKE_AT_FLAGS as u32);
         self.op(AND, u32::from(IKE_FLAG_INITIATOR));
         // The peer is the responder of this IKE SA: our SPI is the initiator's.
         let from_initiator = self.branch(JUMP_GREATER, 0, |code| {
             code.op(LOAD_BYTE, at);
-            code.keep(kept);
+            code.finish(action);
         });
         self.resolve(from_initiator);
         let spi_r = at + IKE_AT_SPI_R as u32;
@@ -108,22 +165,22 @@ impl Program {
             self.op(LOAD_WORD, half);
             let zero = self.branch(JUMP_EQUAL, 0, |code| {
                 code.op(LOAD_BYTE, spi_r);
-                code.keep(kept);
+                code.finish(action);
             });
             self.resolve(zero);
         }
-        self.hash(at, ipv6);
-        self.keep(kept);
+        self.hash(at, offsets);
+        self.finish(action);
     }
 
     /// Emits the equivalent of `Segment::of_initiator`.
-    fn hash(&mut self, at: u32, ipv6: bool) {
+    fn hash(&mut self, at: u32, Offsets { ipv6, source_port, .. }: Offsets) {
         let source = if ipv6 {
             NETWORK_HEADER + 8..NETWORK_HEADER + 24
         } else {
             NETWORK_HEADER + 12..NETWORK_HEADER + 16
         };
-        let port = 0..2;
+        let port = source_port..source_port + 2;
         let spi_i = at..at + 8;
         self.op(LOAD_X, Segment::HASH_START);
         for octet in source.chain(port).chain(spi_i) {
@@ -145,6 +202,21 @@ impl Program {
         }
         self.op(X_TO_A, 0);
         self.op(AND, 0xff);
+    }
+
+    /// Ends the program, with the segment in A.
+    fn finish(&mut self, action: Action<'_>) {
+        match action {
+            Action::Keep(kept) => self.keep(kept),
+            // The equivalent of `worker_of`.
+            Action::Steer { workers } => {
+                self.op(MULTIPLY, SPREAD.into());
+                self.op(AND, 0xff);
+                self.op(MULTIPLY, workers as u32);
+                self.op(SHIFT_RIGHT, 8);
+                self.op(RETURN_A, 0);
+            }
+        }
     }
 
     /// Ends the program: accepts the packet if the segment in A is in `kept`.
@@ -189,11 +261,15 @@ const STORE: u16 = libc::BPF_ST as u16;
 const A_TO_X: u16 = (libc::BPF_MISC | libc::BPF_TAX) as u16;
 const X_TO_A: u16 = (libc::BPF_MISC | libc::BPF_TXA) as u16;
 const AND: u16 = (libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16;
+const ADD: u16 = (libc::BPF_ALU | libc::BPF_ADD | libc::BPF_K) as u16;
+const MODULO: u16 = (libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K) as u16;
 const MULTIPLY: u16 = (libc::BPF_ALU | libc::BPF_MUL | libc::BPF_K) as u16;
 const SHIFT_RIGHT: u16 = (libc::BPF_ALU | libc::BPF_RSH | libc::BPF_K) as u16;
 const SHIFT_RIGHT_X: u16 = (libc::BPF_ALU | libc::BPF_RSH | libc::BPF_X) as u16;
 const XOR_X: u16 = (libc::BPF_ALU | libc::BPF_XOR | libc::BPF_X) as u16;
 const JUMP: u16 = (libc::BPF_JMP | libc::BPF_JA) as u16;
 const JUMP_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+const JUMP_AT_LEAST: u16 = (libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K) as u16;
 const JUMP_GREATER: u16 = (libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K) as u16;
 const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+const RETURN_A: u16 = (libc::BPF_RET | libc::BPF_A) as u16;

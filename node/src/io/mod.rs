@@ -34,7 +34,7 @@ use std::os::fd::BorrowedFd;
 
 pub use batch::{Datagram, InnerBatch, RecvBatch, Route, SendBatch};
 pub use drops::{Drop, Drops};
-pub use filter::KeptSegments;
+pub use filter::{KeptSegments, Steering, worker_of};
 pub use linkwatch::LinkWatch;
 pub use offload::{Coalescer, Malformed, Offload, Segments, VirtioNetHdr};
 pub use poll::{Poller, Waker};

@@ -2,14 +2,14 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::batch::{RecvBatch, SendBatch};
 use super::drops::Drops;
-use super::filter::{self, KeptSegments};
+use super::filter::{self, KeptSegments, Steering};
 use super::mmsg::{Kind, Receiver, Sender};
 
 /// Size of the receive and send buffers in bytes: 6 ms at 10 Gbit/s, as in wireguard-go.
@@ -56,14 +56,12 @@ impl fmt::Debug for Bound {
 impl Bound {
     /// Opens a non-blocking socket bound to `local`, which need not be assigned yet (IP_FREEBIND).
     pub fn open(kind: Kind, local: SocketAddr) -> Result<Bound, OpenError> {
-        open(kind, local).map_err(|source| OpenError {
-            operation: match kind {
-                Kind::Udp => format!("listen on UDP {local}"),
-                Kind::Esp => format!("listen for protocol 50 on {}", local.ip()),
-            },
-            help: help(&source),
-            source,
-        })
+        open(kind, local, false).map_err(|source| open_error(kind, local, source))
+    }
+
+    /// Opens `count` UDP sockets on one port, among which the kernel chooses by `steering`.
+    pub fn open_group(local: SocketAddr, count: usize, steering: &Steering) -> Result<Vec<Bound>, OpenError> {
+        open_group(local, count, steering).map_err(|source| open_error(Kind::Udp, local, source))
     }
 
     /// Wraps a socket that is already bound.
@@ -88,7 +86,10 @@ impl Bound {
     /// Installs the segment filter; see `filter`.
     pub fn set_filter(&mut self, kept: &KeptSegments, marked: bool) -> io::Result<()> {
         let ipv6 = self.socket.domain()? == Domain::IPV6;
-        self.receiver.mark_filtered();
+        // The kernel counts filtered datagrams together with overflows, but only on UDP sockets.
+        if self.kind == Kind::Udp {
+            self.receiver.mark_filtered();
+        }
         self.socket.attach_filter(&filter::program(self.kind, ipv6, marked, kept))
     }
 
@@ -101,7 +102,47 @@ impl Bound {
     }
 }
 
-fn open(kind: Kind, local: SocketAddr) -> io::Result<Bound> {
+fn open_error(kind: Kind, local: SocketAddr, source: io::Error) -> OpenError {
+    let operation = match kind {
+        Kind::Udp => format!("listen on UDP {local}"),
+        Kind::Esp => format!("listen for protocol 50 on {}", local.ip()),
+    };
+    OpenError { operation, help: help(&source), source }
+}
+
+fn open_group(local: SocketAddr, count: usize, steering: &Steering) -> io::Result<Vec<Bound>> {
+    // The first socket gets SO_REUSEPORT only after it is bound. It thus fails if the port is in use, instead of joining
+    // the group of another process.
+    let mut group = vec![open(Kind::Udp, local, false)?];
+    if count < 2 {
+        return Ok(group);
+    }
+    group[0].socket.set_reuse_port(true)?;
+    let local = group[0].socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    for _ in 1..count {
+        group.push(open(Kind::Udp, local, true)?);
+    }
+    // `SockFilter` is a transparent wrapper of `sock_filter`.
+    let filter = steering.0.as_ptr().cast_mut().cast();
+    let program = libc::sock_fprog { len: steering.0.len() as u16, filter };
+    set(&group[0].socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, program)?;
+    Ok(group)
+}
+
+/// Returns the MTU of the route from `local` to `peer`, lowered by any path MTU that the kernel has learnt.
+pub fn route_mtu(local: IpAddr, peer: SocketAddr) -> io::Result<usize> {
+    let socket = std::net::UdpSocket::bind((local, 0))?;
+    socket.connect(peer)?;
+    let (level, name) =
+        if peer.is_ipv4() { (libc::IPPROTO_IP, libc::IP_MTU) } else { (libc::IPPROTO_IPV6, libc::IPV6_MTU) };
+    let (mut mtu, mut len) = (0 as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
+    // SAFETY: the kernel writes at most `len` bytes through a pointer that outlives the call.
+    let result =
+        unsafe { libc::getsockopt(socket.as_raw_fd(), level, name, (&raw mut mtu).cast(), &raw mut len) };
+    if result == 0 { Ok(mtu as usize) } else { Err(io::Error::last_os_error()) }
+}
+
+fn open(kind: Kind, local: SocketAddr, joins_group: bool) -> io::Result<Bound> {
     let (kind_type, protocol) = match kind {
         Kind::Udp => (Type::DGRAM, Protocol::UDP),
         Kind::Esp => (Type::RAW, Protocol::from(libc::IPPROTO_ESP)),
@@ -136,13 +177,16 @@ fn open(kind: Kind, local: SocketAddr) -> io::Result<Bound> {
     if set(&socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, BUFFER_LEN as i32).is_err() {
         socket.set_send_buffer_size(BUFFER_LEN)?;
     }
+    if joins_group {
+        socket.set_reuse_port(true)?;
+    }
     socket.bind(&local.into())?;
     Ok(Bound::of(kind, socket))
 }
 
-fn set(socket: &Socket, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let len = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the kernel reads one int through a pointer that outlives the call.
+fn set<T>(socket: &Socket, level: libc::c_int, name: libc::c_int, value: T) -> io::Result<()> {
+    let len = size_of::<T>() as libc::socklen_t;
+    // SAFETY: the kernel only reads the value, and what it points to, during the call.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

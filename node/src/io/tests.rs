@@ -44,6 +44,8 @@ macro_rules! in_namespace {
     };
 }
 
+mod workers;
+
 pub(super) fn ip(arguments: &str) {
     let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
     assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));

@@ -6,12 +6,16 @@
 //! name is rejected: a persistent one would outlive the process and retain the offloads of its last user, and one in
 //! use would be shared.
 //!
+//! Each worker has its own queue. The kernel delivers a flow to the queue on which its reverse direction was written
+//! within the last three seconds, and otherwise to a queue chosen by the flow's hash.
+//!
 //! If the device is deleted, `receive` creates a new one on the same descriptor. The steering reconciler then sets its
 //! MTU, brings it up and restores its addresses and routes.
 
 use std::ffi::CString;
 use std::io::{self, Read};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
@@ -39,7 +43,7 @@ impl TunOptions {
     }
 }
 
-/// A TUN device owned by this process, initially up and without addresses.
+/// One queue of a TUN device owned by this process. The device is initially up and without addresses.
 pub struct TunDevice {
     device: tun::Device,
     name: String,
@@ -47,7 +51,12 @@ pub struct TunDevice {
     offload: Offload,
     drops: Drops,
     parts: Vec<libc::iovec>,
+    /// `None` if the device has only this queue.
+    multi_queue: Option<MultiQueue>,
 }
+
+/// The interface index of the device that the queues share, or `None` before it is created.
+type MultiQueue = Arc<Mutex<Option<u32>>>;
 
 // SAFETY: `parts` holds raw pointers only during `send`; between calls it is empty.
 unsafe impl Send for TunDevice {}
@@ -64,22 +73,16 @@ impl std::fmt::Debug for TunDevice {
 }
 
 impl TunDevice {
+    /// Creates a device with one queue.
     pub fn open(options: &TunOptions) -> Result<TunDevice, OpenError> {
-        open(options).map_err(|source| OpenError {
-            operation: format!("create the TUN device {}", options.name),
-            help: match source.raw_os_error() {
-                Some(libc::ENOENT | libc::ENXIO | libc::ENODEV) => {
-                    "/dev/net/tun is missing: load the module (modprobe tun), or pass the device to the container"
-                }
-                Some(libc::EACCES | libc::EPERM) => "run as root, or grant CAP_NET_ADMIN",
-                Some(libc::EEXIST | libc::EBUSY) => {
-                    "stop the other pontoon, delete the device (ip link delete), or choose another name"
-                }
-                Some(libc::EINVAL) => "use a device name of at most 15 bytes and an MTU of at least 68",
-                _ => "run `pontoon doctor`",
-            },
-            source,
-        })
+        open(options, None).map_err(|source| open_error(options, source))
+    }
+
+    /// Creates a device with `count` queues.
+    pub fn open_queues(options: &TunOptions, count: usize) -> Result<Vec<TunDevice>, OpenError> {
+        let multi_queue = (count > 1).then(MultiQueue::default);
+        let queues: io::Result<_> = (0..count).map(|_| open(options, multi_queue.clone())).collect();
+        queues.map_err(|source| open_error(options, source))
     }
 
     pub fn name(&self) -> &str {
@@ -96,19 +99,11 @@ impl TunDevice {
 
     /// Attaches the descriptor to a new device after the old one was deleted. The descriptor stays in the worker's poller.
     fn recreate(&mut self) -> io::Result<()> {
-        // SAFETY: a zeroed `ifreq` is valid.
-        let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-        for (to, from) in request.ifr_name.iter_mut().zip(self.name.bytes()) {
-            *to = from as libc::c_char;
-        }
-        // IFF_TUN_EXCL: never attach to a device of that name that another program has created.
-        let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_TUN_EXCL;
-        request.ifr_ifru.ifru_flags = flags as libc::c_short;
         let fd = self.device.as_raw_fd();
-        // SAFETY: the kernel reads and writes one `ifreq` through a valid pointer.
-        check(unsafe { libc::ioctl(fd, libc::TUNSETIFF, &raw mut request) })?;
+        if attach(fd, &self.name, self.multi_queue.as_ref())? {
+            tracing::warn!(device = self.name, "TUN device was deleted; created it again");
+        }
         self.offload = configure(fd, &self.name, self.offload.tso, self.queue_len)?;
-        tracing::warn!(device = self.name, "TUN device was deleted; created it again");
         Ok(())
     }
 
@@ -196,23 +191,74 @@ fn part(octets: &[u8]) -> libc::iovec {
     libc::iovec { iov_base: octets.as_ptr().cast_mut().cast(), iov_len: octets.len() }
 }
 
-fn open(options: &TunOptions) -> io::Result<TunDevice> {
-    if index_of(&options.name)?.is_some() {
+fn open_error(options: &TunOptions, source: io::Error) -> OpenError {
+    let help = match source.raw_os_error() {
+        Some(libc::ENOENT | libc::ENXIO | libc::ENODEV) => {
+            "/dev/net/tun is missing: load the module (modprobe tun), or pass the device to the container"
+        }
+        Some(libc::EACCES | libc::EPERM) => "run as root, or grant CAP_NET_ADMIN",
+        Some(libc::EEXIST | libc::EBUSY) => {
+            "stop the other pontoon, delete the device (ip link delete), or choose another name"
+        }
+        Some(libc::EINVAL) => "use a device name of at most 15 bytes and an MTU of at least 68",
+        _ => "run `pontoon doctor`",
+    };
+    OpenError { operation: format!("create the TUN device {}", options.name), source, help }
+}
+
+fn open(options: &TunOptions, multi_queue: Option<MultiQueue>) -> io::Result<TunDevice> {
+    let mut configuration = tun::Configuration::default();
+    configuration.tun_name(&options.name);
+    if multi_queue.is_some() {
+        // The `tun` crate cannot create a device with several queues, but it can configure one.
+        let file = std::fs::File::options().read(true).write(true).open("/dev/net/tun")?;
+        attach(file.as_raw_fd(), &options.name, multi_queue.as_ref())?;
+        configuration.raw_fd(file.into_raw_fd());
+    } else if index_of(&options.name)?.is_some() {
         return Err(io::Error::from_raw_os_error(libc::EEXIST));
     }
-    let mut configuration = tun::Configuration::default();
-    configuration.tun_name(&options.name).mtu(options.mtu).up();
     configuration.platform_config(|platform| {
         platform.vnet_hdr(true);
     });
-    let device = tun::create(&configuration).map_err(into_io_error)?;
+    let mut device = tun::create(&configuration).map_err(into_io_error)?;
+    device.set_mtu(options.mtu).and_then(|()| device.enabled(true)).map_err(into_io_error)?;
     let name = device.tun_name().map_err(into_io_error)?;
     device.set_nonblock()?;
     let queue_len = options.queue_len;
     let offload = configure(device.as_raw_fd(), &name, options.offload, queue_len)?;
     // Enough for the longest write: the offload header and one iovec per segment.
     let parts = Vec::with_capacity(1_024);
-    Ok(TunDevice { device, name, queue_len, offload, drops: Drops::default(), parts })
+    Ok(TunDevice { device, name, queue_len, offload, drops: Drops::default(), parts, multi_queue })
+}
+
+/// Attaches `fd` to the device that another queue has created, or else creates the device and returns true.
+fn attach(fd: libc::c_int, name: &str, multi_queue: Option<&MultiQueue>) -> io::Result<bool> {
+    let mut ours = multi_queue.map(|index| index.lock().unwrap_or_else(PoisonError::into_inner));
+    let existing = index_of(name)?;
+    let creates = existing.is_none() || ours.as_deref() != Some(&existing);
+    // SAFETY: a zeroed `ifreq` is valid.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    if name.len() >= request.ifr_name.len() {
+        return Err(io::Error::from_raw_os_error(libc::EINVAL));
+    }
+    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *to = from as libc::c_char;
+    }
+    // IFF_TUN_EXCL: never attach to a device of that name that another program has created.
+    let exclusive = if creates { libc::IFF_TUN_EXCL } else { 0 };
+    let queues = if ours.is_some() { libc::IFF_MULTI_QUEUE } else { 0 };
+    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | exclusive | queues;
+    request.ifr_ifru.ifru_flags = flags as libc::c_short;
+    // SAFETY: the kernel reads and writes one `ifreq` through a valid pointer.
+    check(unsafe { libc::ioctl(fd, libc::TUNSETIFF, &raw mut request) })?;
+    if let Some(ours) = ours.as_deref_mut().filter(|_| creates) {
+        // Without an owner, any local user could attach a further queue and read the cleartext.
+        let owner = libc::c_ulong::from(rustix::process::geteuid().as_raw());
+        // SAFETY: this request takes the user ID by value.
+        check(unsafe { libc::ioctl(fd, libc::TUNSETOWNER, owner) })?;
+        *ours = index_of(name)?;
+    }
+    Ok(creates)
 }
 
 /// Sets the header size, offloads and queue length of a new device. Returns the offloads that the kernel supports.

@@ -5,13 +5,13 @@
 //! Outgoing datagrams carry checksums: UDP_SEGMENT requires them, and they cost nothing with NIC offload.
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket as StdUdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket as StdUdpSocket};
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use super::mmsg::Kind;
 use super::socket::{Bound, OpenError};
-use super::{Drops, KeptSegments, Outside, RecvBatch, SendBatch};
+use super::{Drops, KeptSegments, Outside, RecvBatch, SendBatch, Steering};
 
 /// A UDP socket of one service address and port.
 #[derive(Debug)]
@@ -21,6 +21,23 @@ impl UdpSocket {
     /// Binds to `local`, which need not be assigned to a device yet. Port 0 selects any free port, for tests.
     pub fn open(local: SocketAddr) -> Result<UdpSocket, OpenError> {
         Bound::open(Kind::Udp, local).map(UdpSocket)
+    }
+
+    /// Binds `count` sockets to `local`. The kernel delivers each datagram to the socket that `steering` selects.
+    pub fn open_group(
+        local: SocketAddr,
+        count: usize,
+        steering: &Steering,
+    ) -> Result<Vec<UdpSocket>, OpenError> {
+        Ok(Bound::open_group(local, count, steering)?.into_iter().map(UdpSocket).collect())
+    }
+
+    /// Binds a socket that is never read to any free port of `local`.
+    pub fn open_sender(local: IpAddr) -> Result<UdpSocket, OpenError> {
+        let socket = UdpSocket::open(SocketAddr::new(local, 0))?;
+        // This only limits the memory that stray datagrams can occupy.
+        let _ = socket.0.socket().set_recv_buffer_size(0);
+        Ok(socket)
     }
 
     /// Returns the bound address and port.

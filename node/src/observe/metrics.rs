@@ -20,6 +20,7 @@ use super::health::HealthCode;
 use crate::io;
 
 type Label = [(&'static str, &'static str); 1];
+type WorkerLabel = [(&'static str, u64); 1];
 type TwoLabels = [(&'static str, &'static str); 2];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +80,8 @@ pub struct Metrics {
     esp_packets: Family<Label, Counter>,
     esp_bytes: Family<Label, Counter>,
     esp_dropped: Family<Label, Counter>,
+    worker_bytes: Family<WorkerLabel, Counter>,
+    worker_handoffs: Family<WorkerLabel, Counter>,
     link_refused: Family<Label, Counter>,
     queue_length: Family<Label, Gauge>,
     queue_dropped: Family<Label, Counter>,
@@ -130,6 +133,8 @@ impl Metrics {
             esp_packets: Family::default(),
             esp_bytes: Family::default(),
             esp_dropped: Family::default(),
+            worker_bytes: Family::default(),
+            worker_handoffs: Family::default(),
             link_refused: Family::default(),
             queue_length: Family::default(),
             queue_dropped: Family::default(),
@@ -164,6 +169,13 @@ impl Metrics {
         let label = [("direction", direction.name())];
         self.esp_packets.get_or_create(&label).inc_by(packets);
         self.esp_bytes.get_or_create(&label).inc_by(octets);
+    }
+
+    /// Counts the inner bytes that a worker has processed, and the packets that it has handed off to other workers.
+    pub fn worker(&self, worker: usize, bytes: u64, handoffs: u64) {
+        let label = [("worker", worker as u64)];
+        self.worker_bytes.get_or_create(&label).inc_by(bytes);
+        self.worker_handoffs.get_or_create(&label).inc_by(handoffs);
     }
 
     /// Counts dropped packets, and also counts them for their queue if the reason is an overflow.
@@ -245,6 +257,7 @@ impl Metrics {
         for direction in [Direction::In, Direction::Out] {
             self.esp(direction, 0, 0);
         }
+        self.worker(0, 0, 0);
         for reason in ["limit", "timeout", "error"] {
             self.http_dropped(reason, 0);
         }
@@ -328,6 +341,12 @@ impl Metrics {
             "esp_block_waits",
             "Times that packets waited for the next block of sequence numbers",
             self.esp_block_waits.clone(),
+        );
+        registry.register("worker_bytes", "Bytes of inner packets, by worker", self.worker_bytes.clone());
+        registry.register(
+            "worker_handoffs",
+            "Packets that a worker handed off to the worker of their segment",
+            self.worker_handoffs.clone(),
         );
         registry.register(
             "link_refused",

@@ -35,7 +35,7 @@ pub enum Kind {
     Answer,
     /// Replay checkpoints, for the standby.
     Checkpoints,
-    /// A packet for the owner of its segment: see `datapath::relay`.
+    /// One relay frame, for a node that does not receive bundles.
     Packet,
 }
 
@@ -51,7 +51,7 @@ impl Kind {
 #[derive(Debug)]
 pub struct Outgoing {
     pub(super) id: u64,
-    key: SharedSealKey,
+    pub(super) key: SharedSealKey,
 }
 
 /// A reserved range of a session's sequence numbers.

@@ -19,8 +19,10 @@
 //! | `frame` | frame layout, sealing, opening and replay protection |
 //! | `peers` | the peers, with their addresses and sessions |
 //! | `thread` | the event loop |
+//! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
 //! | `relay` | sending and receiving the workers' relayed packets |
 
+mod bundle;
 mod frame;
 mod peers;
 mod relay;
@@ -42,8 +44,9 @@ use std::{fmt, io};
 use arc_swap::ArcSwap;
 use raft::state::NodeId;
 
-use crate::io::{OpenError, Outside, Poller, UdpHandle, UdpSocket, Waker};
+use crate::io::{OpenError, Outside, Poller, Steering, UdpHandle, UdpSocket, Waker};
 use peers::Peer;
+use relay::BundleSockets;
 
 /// The reason why a mesh datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,16 +63,19 @@ pub enum MeshDrop {
     Unwanted,
     /// There is no session to the node, or its sequence numbers are exhausted.
     NoPath,
+    /// A part of a relayed packet is missing, because a datagram was lost or reordered.
+    Incomplete,
 }
 
 impl MeshDrop {
-    pub const ALL: [MeshDrop; 6] = [
+    pub const ALL: [MeshDrop; 7] = [
         MeshDrop::Malformed,
         MeshDrop::Session,
         MeshDrop::Integrity,
         MeshDrop::Replayed,
         MeshDrop::Unwanted,
         MeshDrop::NoPath,
+        MeshDrop::Incomplete,
     ];
 
     pub fn label(self) -> &'static str {
@@ -80,18 +86,21 @@ impl MeshDrop {
             MeshDrop::Replayed => "mesh_replayed",
             MeshDrop::Unwanted => "mesh_unwanted",
             MeshDrop::NoPath => "mesh_no_way",
+            MeshDrop::Incomplete => "mesh_incomplete",
         }
     }
 }
 
 /// A handle to this node's mesh. The thread exits when the last clone is dropped.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Mesh(Arc<MeshHandle>);
 
-#[derive(Debug)]
 struct MeshHandle {
     shared: Arc<MeshState>,
     waker: Waker,
+    keys: Arc<dyn KeySource>,
+    /// Taken by the workers' links.
+    bundle_sockets: Mutex<Vec<BundleSockets>>,
 }
 
 /// The state shared between the thread and the handles.
@@ -124,6 +133,8 @@ pub struct MeshPort {
     socket: Box<dyn Outside>,
     sender: Arc<dyn MeshSender>,
     spawn: Spawner,
+    offers: Option<UdpSocket>,
+    bundle_sockets: Vec<BundleSockets>,
 }
 
 /// Starts the mesh's event loop, on a thread or in the simulator.
@@ -149,16 +160,29 @@ impl MeshSender for UdpHandle {
 }
 
 impl MeshPort {
-    /// Opens a UDP socket, with a spawner that starts a dedicated thread.
-    pub fn open(advertise: SocketAddr) -> Result<MeshPort, OpenError> {
-        let socket = UdpSocket::open(advertise)?;
+    /// Opens the UDP sockets of the mesh thread and of `workers` workers, with a spawner that starts a dedicated thread.
+    pub fn open(advertise: SocketAddr, workers: usize) -> Result<MeshPort, OpenError> {
+        let steering = Steering::by_kind(bundle::KIND_AT as u32, bundle::ENCRYPTED, workers);
+        let mut receivers = UdpSocket::open_group(advertise, 1 + workers, &steering)?;
+        let socket = receivers.remove(0);
+        let with_sender =
+            |receiver| Ok(BundleSockets { receiver, sender: UdpSocket::open_sender(advertise.ip())? });
+        let bundle_sockets = receivers.into_iter().map(with_sender).collect::<Result<_, OpenError>>()?;
+        let offers = Some(UdpSocket::open_sender(advertise.ip())?);
         let failed = |source| OpenError { operation: "use the socket".into(), source, help: "" };
         let (local, sender) = (socket.local().map_err(failed)?, socket.handle().map_err(failed)?);
         let spawn: Spawner = Box::new(|rounds, poller| {
             let thread = std::thread::Builder::new().name("mesh".into());
             thread.spawn(move || rounds.run(&poller)).map(drop)
         });
-        Ok(MeshPort { local, socket: Box::new(socket), sender: Arc::new(sender), spawn })
+        Ok(MeshPort {
+            local,
+            socket: Box::new(socket),
+            sender: Arc::new(sender),
+            spawn,
+            offers,
+            bundle_sockets,
+        })
     }
 
     /// Creates a port on a substitute network, such as the simulator's.
@@ -168,7 +192,7 @@ impl MeshPort {
         sender: Arc<dyn MeshSender>,
         spawn: Spawner,
     ) -> MeshPort {
-        MeshPort { local, socket, sender, spawn }
+        MeshPort { local, socket, sender, spawn, offers: None, bundle_sockets: Vec::new() }
     }
 
     pub fn local(&self) -> SocketAddr {
@@ -199,8 +223,13 @@ impl Mesh {
             detour: ArcSwap::default(),
             stop: AtomicBool::new(false),
         });
-        let mesh = Mesh(Arc::new(MeshHandle { shared: shared.clone(), waker: poller.waker() }));
-        (port.spawn)(MeshLoop::new(port.socket, shared, keys, heartbeat, probe_ms), poller)?;
+        let mesh = Mesh(Arc::new(MeshHandle {
+            shared: shared.clone(),
+            waker: poller.waker(),
+            keys: keys.clone(),
+            bundle_sockets: Mutex::new(port.bundle_sockets),
+        }));
+        (port.spawn)(MeshLoop::new(port.socket, shared, keys, heartbeat, probe_ms, port.offers), poller)?;
         Ok(mesh)
     }
 
@@ -274,8 +303,8 @@ impl std::ops::Drop for MeshHandle {
     }
 }
 
-impl fmt::Debug for MeshState {
+impl fmt::Debug for Mesh {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MeshState").field("peers", &self.peers.load()).finish_non_exhaustive()
+        f.debug_struct("Mesh").field("peers", &self.0.shared.peers.load()).finish_non_exhaustive()
     }
 }

@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use arc_swap::ArcSwapOption;
 use crypto::Secret;
+use ipsec::types::Millis;
 use raft::state::NodeId;
 
 use super::frame::Outgoing;
@@ -36,18 +38,25 @@ pub trait KeySource: Send + Sync {
 pub struct PeerPath {
     pub address: SocketAddr,
     pub session: Arc<Outgoing>,
+    /// The size of a bundle's datagrams, or `None` if the node does not receive bundles.
+    pub bundle_len: Option<usize>,
 }
 
 #[derive(Debug)]
 pub(super) struct Peer {
     pub address: SocketAddr,
     session: ArcSwapOption<Outgoing>,
+    /// As in `PeerPath`, with 0 for `None`.
+    bundle_len: AtomicUsize,
+    /// The time at which `bundle_len` expires.
+    bundles_until: AtomicU64,
 }
 
 impl Peer {
     /// Creates a peer that keeps the session, and so the sequence numbers, of `before`.
     pub fn new(address: SocketAddr, before: Option<&Peer>) -> Peer {
-        Peer { address, session: ArcSwapOption::new(before.and_then(|peer| peer.session.load_full())) }
+        let session = ArcSwapOption::new(before.and_then(|peer| peer.session.load_full()));
+        Peer { address, session, bundle_len: AtomicUsize::new(0), bundles_until: AtomicU64::new(0) }
     }
 
     /// Adopts the session of a new connection. Without one, the current session is kept: the peer drops what it cannot
@@ -55,11 +64,27 @@ impl Peer {
     pub fn update_session(&self, session: Option<Session>) {
         let known = self.session.load().as_ref().map(|session| session.id);
         if let Some(session) = session.filter(|session| Some(session.id) != known) {
+            // The peer may have restarted as an older release.
+            self.bundle_len.store(0, Relaxed);
             self.session.store(Some(Arc::new(Outgoing::new(session.id, &session.secret))));
         }
     }
 
+    /// Allows bundles with datagrams of `len` octets.
+    pub fn allow_bundles(&self, len: usize, until: Millis) {
+        self.bundle_len.store(len, Relaxed);
+        self.bundles_until.store(until.0, Relaxed);
+    }
+
+    pub fn expire_bundles(&self, now: Millis) {
+        if now.0 >= self.bundles_until.load(Relaxed) {
+            self.bundle_len.store(0, Relaxed);
+        }
+    }
+
     pub fn path(&self) -> Option<PeerPath> {
-        Some(PeerPath { address: self.address, session: self.session.load_full()? })
+        let session = self.session.load_full()?;
+        let bundle_len = Some(self.bundle_len.load(Relaxed)).filter(|len| *len > 0);
+        Some(PeerPath { address: self.address, session, bundle_len })
     }
 }

@@ -10,6 +10,9 @@ use ipsec::types::Millis;
 use raft::state::NodeId;
 
 use super::*;
+use crate::datapath::relay::frame::{Header, RelayPayload};
+use crate::datapath::relay::{Frames, RelayLink};
+use crate::io::RecvBatch;
 
 #[test]
 fn detour_applies_only_to_unreachable_peers() {
@@ -98,7 +101,7 @@ const B: NodeId = NodeId(5);
 fn two_meshes() -> (Arc<TestLinks>, [(Mesh, Echo); 2]) {
     let links = Arc::new(TestLinks::default());
     let ports = [A, B].map(|node| {
-        let port = MeshPort::open("127.0.0.1:0".parse().unwrap()).unwrap();
+        let port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 2).unwrap();
         links.addresses.lock().unwrap().insert(node, port.local());
         (node, port)
     });
@@ -150,8 +153,8 @@ fn frames_are_dispatched_by_kind() {
     until(|| a.send(B, Kind::Checkpoints, b"edge 7"));
     until(|| !taken.lock().unwrap().is_empty());
     assert_eq!(taken.lock().unwrap()[0], (A, b"edge 7".to_vec()));
-    assert!(!a.send(NodeId(99), Kind::Checkpoints, b"nobody"));
-    assert!(a.send(B, Kind::Packet, b"nobody wants it"));
+    assert!(!a.send(NodeId(99), Kind::Checkpoints, b"unknown node"));
+    assert!(a.send(B, Kind::Packet, b"no sink"));
     until(|| dropped(&b, MeshDrop::Unwanted) == 1);
 }
 
@@ -174,6 +177,62 @@ fn many_frames_sealed_by_another_thread_arrive() {
     }
     assert_eq!(outside.send(&mut batch), 60);
     until(|| count.load(Ordering::Relaxed) == 60);
+}
+
+const INNER: Header = Header {
+    payload: RelayPayload::Inner,
+    hops: 2,
+    tos: 0,
+    segment: ipsec::types::Segment(7),
+    epoch: ipsec::types::Epoch(1),
+};
+
+fn received_frames(link: &mut dyn RelayLink, frames: &mut Frames) -> Vec<Box<[u8]>> {
+    link.receive(&mut RecvBatch::new(), frames).unwrap();
+    frames.ranges.iter().map(|range| frames.octets[range.clone()].into()).collect()
+}
+
+#[test]
+fn bundles_reach_the_matching_worker_without_the_mesh_thread() {
+    let (_wires, [(a, _), (b, _)]) = two_meshes();
+    let (mut from, mut to) = (a.links(2).unwrap(), b.links(2).unwrap());
+    until(|| a.path(B).is_some_and(|path| path.bundle_len == Some(9_000 - 28)));
+    for (worker, (from, to)) in from.iter_mut().zip(&mut to).enumerate() {
+        let packets: Vec<_> = (0..40).map(|number| vec![worker as u8 + number; 1_400]).collect();
+        packets.iter().for_each(|packet| assert!(from.queue(B, &INNER, packet)));
+        from.flush();
+        let expected: Vec<_> = packets.iter().map(|packet| INNER.frame(packet)).collect();
+        let mut frames = Frames::default();
+        until(|| received_frames(&mut **to, &mut frames) == expected);
+    }
+    assert!(!from[0].queue(NodeId(99), &INNER, b"no session"));
+    assert_eq!([MeshDrop::Malformed, MeshDrop::Unwanted].map(|reason| dropped(&b, reason)), [0, 0]);
+}
+
+#[test]
+fn peer_without_bundles_gets_single_frames() {
+    let links = Arc::new(TestLinks::default());
+    links.connect(A, B, 11);
+    links.connect(B, A, 12);
+    let [(a, acks), (b, _)] = [A, B].map(|me| {
+        let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap();
+        port.offers.take_if(|_| me == B);
+        links.addresses.lock().unwrap().insert(me, port.local());
+        let (keys, echo) = (Arc::new(TestKeys { me, links: links.clone() }), Echo::default());
+        (Mesh::start(port, keys, Box::new(echo.clone()), 5).unwrap(), echo)
+    });
+    let (sink, received) = std::sync::mpsc::channel();
+    b.set_sink(Kind::Packet, move |frames: &[Frame], arena: &mut [u8]| {
+        frames.iter().for_each(|frame| sink.send(Box::from(&arena[frame.text.clone()])).unwrap());
+    });
+    // Enough rounds for an offer.
+    until(|| acks.0.lock().unwrap().len() > 60);
+    let mut link = a.links(1).unwrap().remove(0);
+    assert!(link.queue(B, &INNER, b"one") && link.queue(B, &INNER, b"two"));
+    link.flush();
+    for packet in [b"one", b"two"] {
+        assert_eq!(received.recv_timeout(Duration::from_secs(10)), Ok(INNER.frame(packet)));
+    }
 }
 
 #[test]

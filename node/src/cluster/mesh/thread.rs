@@ -1,6 +1,9 @@
 //! The mesh thread's loop: receive, run timers, wait.
 //!
 //! Receiving comes first so that, after a local pause, queued frames are processed before any peer is declared silent.
+//!
+//! The thread also negotiates bundles (`relay`). It sends each peer an offer from a port other than `advertise`, as the
+//! workers will, so that the acceptance proves both the peer's support and the firewalls on the path.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -16,13 +19,27 @@ use super::frame::{HEADROOM, Incoming, Kind, TAILROOM, session_of};
 use super::peers::{KeySource, Peer};
 use super::{MeshDrop, MeshState};
 use crate::io::clock::{Clock, SystemClock};
-use crate::io::{Outside, Poller, RecvBatch, Route, SendBatch};
+use crate::io::{Outside, Poller, RecvBatch, Route, SendBatch, UdpSocket, socket};
 
 /// DSCP CS6, "internetwork control" (RFC 4594, 3.1).
 const PROBE_TOS: u8 = 0xc0;
 
 /// The socket's poller token.
 const SOCKET: u32 = 0;
+
+/// The offer of bundles and its acceptance. They are sent as `Kind::Answer`, because older releases ignore an answer of
+/// unknown length but count an unknown kind as an error.
+const OFFER: &[u8] = b"B?";
+const ACCEPT: &[u8] = b"B!";
+
+const OFFER_INTERVAL_MS: u64 = 250;
+
+/// The time for which an acceptance is valid.
+const ACCEPTED_MS: u64 = 2_000;
+
+/// The limits on the MTU that bundles use. Larger datagrams gain nothing, because they are sent in batches.
+const MTU_MIN: usize = 576;
+const MTU_MAX: usize = 9_000;
 
 /// Handles heartbeat probes and their responses, which drive leases and failure detection.
 pub trait HeartbeatHandler: Send {
@@ -75,6 +92,9 @@ pub struct MeshLoop {
     incoming: HashMap<u64, Incoming>,
     frames: [Vec<Frame>; Kind::ALL.len()],
     next_round: Millis,
+    /// The socket that sends offers, or `None` if this node has no sockets for bundles.
+    offers: Option<UdpSocket>,
+    next_offer: Millis,
 }
 
 impl MeshLoop {
@@ -84,6 +104,7 @@ impl MeshLoop {
         keys: Arc<dyn KeySource>,
         heartbeat: Box<dyn HeartbeatHandler>,
         probe_ms: u64,
+        offers: Option<UdpSocket>,
     ) -> MeshLoop {
         MeshLoop {
             socket,
@@ -96,6 +117,8 @@ impl MeshLoop {
             incoming: HashMap::new(),
             frames: Default::default(),
             next_round: SystemClock.now(),
+            offers,
+            next_offer: Millis(0),
         }
     }
 
@@ -171,6 +194,14 @@ impl MeshLoop {
             self.seal(node, peer, Kind::Probe, &probe);
         }
         self.socket.send(&mut self.sending);
+        if self.offers.is_some() && now >= self.next_offer {
+            self.next_offer = now.after(OFFER_INTERVAL_MS);
+            for (&node, peer) in peers.iter().filter(|(_, peer)| peer.path().is_some()) {
+                peer.expire_bundles(now);
+                self.seal(node, peer, Kind::Answer, OFFER);
+            }
+            self.offers.iter_mut().for_each(|socket| _ = socket.send(&mut self.sending));
+        }
     }
 
     /// Opens received frames, responds to probes and dispatches the other frames.
@@ -196,6 +227,16 @@ impl MeshLoop {
                     Some(answer) => answers.push((from, answer)),
                     None => self.shared.count(MeshDrop::Malformed, 1),
                 },
+                Kind::Answer if arena[text.clone()] == *OFFER => {
+                    answers.extend(self.offers.is_some().then(|| (from, ACCEPT.to_vec())))
+                }
+                Kind::Answer if arena[text.clone()] == *ACCEPT => {
+                    if let Some((peer, socket)) = peers.get(&from).zip(self.offers.as_ref())
+                        && let Ok(len) = bundle_len(socket, peer)
+                    {
+                        peer.allow_bundles(len, now.after(ACCEPTED_MS));
+                    }
+                }
                 Kind::Answer => self.heartbeat.on_response(from, &arena[text], now),
                 _ => self.frames[kind as usize].push(Frame { from, text }),
             }
@@ -244,6 +285,13 @@ impl std::fmt::Debug for MeshLoop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "MeshLoop(every {} ms)", self.probe_ms)
     }
+}
+
+/// Returns the largest UDP payload that reaches `peer` from the address of `from` without fragmentation.
+fn bundle_len(from: &UdpSocket, peer: &Peer) -> io::Result<usize> {
+    let mtu = socket::route_mtu(from.local()?.ip(), peer.address)?;
+    let headers = if peer.address.is_ipv4() { 20 + 8 } else { 40 + 8 };
+    Ok(mtu.clamp(MTU_MIN, MTU_MAX) - headers)
 }
 
 /// Opens a frame with the session that it names. An unknown session is looked up in `keys`.

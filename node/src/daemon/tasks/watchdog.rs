@@ -10,8 +10,6 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
 use crate::datapath::{DatapathHandle, Stopped, WorkerCommand};
 use crate::failover::monitor::PeerMonitor;
 use crate::observe::systemd;
@@ -54,17 +52,7 @@ pub async fn run(timeout: Duration, worker: DatapathHandle, raft: RaftRuntime, m
 /// Returns once the Raft runtime and every worker have responded, which may be never.
 async fn ping_all(worker: &DatapathHandle, raft: &RaftRuntime) -> Result<(), Stopped> {
     raft.run(async {}).await;
-    let mut answers = Vec::new();
-    let command = |_| {
-        let (taken, answer) = oneshot::channel();
-        answers.push(answer);
-        vec![WorkerCommand::Ping(taken)]
-    };
-    worker.send_each(command).await?;
-    for answer in answers {
-        answer.await.map_err(|_| Stopped)?;
-    }
-    Ok(())
+    worker.call_each(WorkerCommand::Ping).await
 }
 
 #[cfg(test)]

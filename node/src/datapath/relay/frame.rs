@@ -18,6 +18,9 @@ use crate::datapath::ports::PortKind;
 /// Maximum times that a packet is relayed: by the node that received it, and by a former owner.
 pub const HOPS_MAX: u8 = 2;
 
+/// The value of `hops` in a frame that another worker of this node has handed off. Never sent to another node.
+pub const HANDED_OFF: u8 = u8::MAX;
+
 /// Header length in octets for an inner packet.
 pub const INNER_LEN: usize = 8;
 
@@ -25,7 +28,8 @@ pub const INNER_LEN: usize = 8;
 pub const OUTER_LEN_V4: usize = INNER_LEN + 2 + 2 * 4;
 pub const OUTER_LEN_V6: usize = INNER_LEN + 2 + 2 * 16;
 
-/// Offset of the segment, for dispatching frames without parsing them.
+/// Offsets of the hop limit and the segment, for dispatching frames without parsing them.
+pub const HOPS_AT: usize = 1;
 pub const SEGMENT_AT: usize = 3;
 
 const IKE: u8 = 1;
@@ -99,11 +103,18 @@ impl Header {
         }
     }
 
+    /// Appends the header and `packet` to `out`.
+    pub fn append_to(&self, out: &mut Vec<u8>, packet: &[u8]) {
+        let mut header = [0; OUTER_LEN_V6];
+        self.emit(&mut header);
+        out.extend_from_slice(&header[..self.emitted_len()]);
+        out.extend_from_slice(packet);
+    }
+
     /// Builds a frame from the header and `packet`.
     pub fn frame(&self, packet: &[u8]) -> Box<[u8]> {
-        let mut frame = vec![0; self.emitted_len() + packet.len()];
-        self.emit(&mut frame);
-        frame[self.emitted_len()..].copy_from_slice(packet);
+        let mut frame = Vec::with_capacity(self.emitted_len() + packet.len());
+        self.append_to(&mut frame, packet);
         frame.into()
     }
 

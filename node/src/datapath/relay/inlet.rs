@@ -1,28 +1,30 @@
-//! Passes relayed frames from the thread that opens them to the worker of their segment, by swapping a shared buffer.
+//! Passes frames to the worker of their segment, from the mesh thread or another worker, by swapping a shared buffer.
 //!
 //! ```text
 //!   push ─> filling ── flush: swap or append ──> shared ── take: swap ──> worker ── recycle ──> spare
 //! ```
 //!
 //! The shared buffer is bounded by frames and bytes, not by batches, because a worker that is waiting for a CPU may be
-//! sent one batch per frame. Three buffers circulate per worker, so nothing is allocated once they have grown. A worker
-//! that falls behind loses frames, which are counted. The producer also answers heartbeats, so it waits for the worker
-//! no longer than a pointer swap takes.
+//! sent one batch per frame. The buffers circulate, so nothing is allocated once they have grown. A worker
+//! that falls behind loses frames, which are counted. The mesh thread also answers heartbeats, so a producer never waits
+//! for the worker to process anything.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::frame::SEGMENT_AT;
-use crate::io::Waker;
+use ipsec::types::Segment;
+
+use super::frame::{HOPS_AT, HOPS_MAX, Header, SEGMENT_AT};
+use crate::io::{Waker, worker_of};
 
 /// Maximum frames and bytes queued for one worker: a few milliseconds of its throughput.
 const FRAMES_MAX: usize = 4_096;
 const BYTES_MAX: usize = 4 << 20;
 
 /// Frames for one worker, stored contiguously.
-#[derive(Debug, Default)]
-pub(in crate::datapath) struct Frames {
+#[derive(Clone, Debug, Default)]
+pub struct Frames {
     pub octets: Vec<u8>,
     pub ranges: Vec<Range<usize>>,
 }
@@ -36,20 +38,32 @@ impl Frames {
     pub fn add(&mut self, frame: &[u8]) -> bool {
         let fits = self.has_room(frame.len());
         if fits {
-            let start = self.octets.len();
-            self.octets.extend_from_slice(frame);
-            self.ranges.push(start..start + frame.len());
+            self.push(frame);
         }
         fits
     }
 
-    fn clear(&mut self) {
+    /// Appends a frame from another node, whose hop limit is not trusted. The caller bounds the number of frames.
+    pub fn push_relayed(&mut self, frame: &[u8]) {
+        if let Some(hops) = self.push(frame).get_mut(HOPS_AT) {
+            *hops = HOPS_MAX.min(*hops);
+        }
+    }
+
+    fn push(&mut self, frame: &[u8]) -> &mut [u8] {
+        let start = self.octets.len();
+        self.octets.extend_from_slice(frame);
+        self.ranges.push(start..start + frame.len());
+        &mut self.octets[start..]
+    }
+
+    pub fn clear(&mut self) {
         self.octets.clear();
         self.ranges.clear();
     }
 }
 
-/// The frames queued for one worker. The producer locks it once per batch, and the worker only to swap buffers.
+/// The frames queued for one worker. A producer locks it once per batch, and the worker only to swap buffers.
 type SharedBuffer = Arc<Mutex<Frames>>;
 
 fn lock(shared: &SharedBuffer) -> MutexGuard<'_, Frames> {
@@ -77,13 +91,13 @@ impl Outlet {
     }
 }
 
-/// The producer's end of all workers' queues, used by a single thread.
-#[derive(Debug)]
+/// One thread's end of all workers' queues. Each producer has its own clone.
+#[derive(Clone, Debug)]
 pub struct Inlet {
     queues: Vec<InletQueue>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::datapath) struct InletQueue {
     filling: Frames,
     shared: SharedBuffer,
@@ -108,13 +122,47 @@ impl Inlet {
         Inlet { queues }
     }
 
-    /// Copies an opened frame for the worker of its segment, which receives it on `flush`.
+    /// Returns the index of the worker that serves `segment`.
+    pub(in crate::datapath) fn worker_of(&self, segment: Segment) -> usize {
+        worker_of(segment, self.queues.len())
+    }
+
+    /// Copies a frame from another node for the worker of its segment, which receives it on `flush`.
     pub fn push(&mut self, frame: &[u8]) {
-        let segment = frame.get(SEGMENT_AT).map_or(0, |segment| usize::from(*segment));
-        let workers = self.queues.len();
-        if let Some(queue) = self.queues.get_mut(segment % workers.max(1)) {
-            queue.push(frame);
+        let segment = Segment(frame.get(SEGMENT_AT).copied().unwrap_or(0));
+        if let Some(frames) = self.room(segment, frame.len()) {
+            frames.push_relayed(frame);
         }
+    }
+
+    /// Like `push`, for a packet that this node has received directly.
+    pub(in crate::datapath) fn push_packet(&mut self, header: &Header, packet: &[u8]) {
+        if let Some(frames) = self.room(header.segment, header.emitted_len() + packet.len()) {
+            let start = frames.octets.len();
+            header.append_to(&mut frames.octets, packet);
+            frames.ranges.push(start..frames.octets.len());
+        }
+    }
+
+    /// Returns the buffer for the worker of `segment`, or counts a lost frame if `len` bytes cannot fit.
+    fn room(&mut self, segment: Segment, len: usize) -> Option<&mut Frames> {
+        let worker = self.worker_of(segment);
+        let queue = self.queues.get_mut(worker)?;
+        if !queue.filling.has_room(len) {
+            queue.flush();
+        }
+        if !queue.filling.has_room(len) {
+            queue.lost.fetch_add(1, Ordering::Relaxed);
+            return None;
+        }
+        Some(&mut queue.filling)
+    }
+
+    /// Discards the frames pushed since the last `flush`, and returns their number.
+    pub(in crate::datapath) fn discard(&mut self) -> usize {
+        let pushed = self.queues.iter().map(|queue| queue.filling.ranges.len()).sum();
+        self.queues.iter_mut().for_each(|queue| queue.filling.clear());
+        pushed
     }
 
     /// Hands the pushed frames to the workers. Call after each batch.
@@ -124,15 +172,6 @@ impl Inlet {
 }
 
 impl InletQueue {
-    fn push(&mut self, frame: &[u8]) {
-        if !self.filling.has_room(frame.len()) {
-            self.flush();
-        }
-        if !self.filling.add(frame) {
-            self.lost.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
     fn flush(&mut self) {
         if self.filling.ranges.is_empty() {
             return;
@@ -216,6 +255,6 @@ mod tests {
             let frames = outlet.take().unwrap();
             frames.ranges.iter().map(|range| frames.octets[range.clone()][SEGMENT_AT]).collect::<Vec<_>>()
         });
-        assert_eq!(segments.collect::<Vec<_>>(), [vec![0, 6], vec![1, 7]]);
+        assert_eq!(segments.collect::<Vec<_>>(), [vec![0, 1, 7], vec![6]]);
     }
 }

@@ -1,40 +1,39 @@
-//! Relays packets that arrived at the wrong node to their segment's owner, in sealed frames. The owner processes them
-//! as if it had received them directly.
+//! Passes packets that arrived at the wrong node or worker to the one that serves their segment, which processes them as
+//! if it had received them directly.
 //!
 //! ```text
 //!   outer   socket ─> segment not served here ──────────┐                           ┌─> opened, or handed to IKE
 //!   inner   device ─> the SA is served elsewhere ───────┴─> frame ─ link ─> frame ──┴─> sealed; sent directly to the client
 //! ```
 //!
+//! A packet for another worker's segment is first handed off to that worker (`inlet`), which alone decides whether to
+//! process, hold or relay it. A planned move therefore involves one worker on each node.
+//!
 //! The control side supplies, from the replicated log, each segment's owner and the SA of each inner address
-//! (`WorkerCommand::Owners`, `WorkerCommand::RemoteSelectors`). A packet whose owner is unknown or whose hop limit is
-//! reached is dropped and counted, never queued. Relaying changes no SA state on this node, such as a replay window or
-//! peer address.
+//! (`owner_sync`). A packet whose owner is unknown or whose hop limit is reached is dropped and counted, never queued.
+//! Relaying changes no SA state on this node, such as a replay window or peer address.
 
 pub mod frame;
 pub(super) mod inlet;
 pub(super) mod receive;
 
-use std::collections::HashMap;
-use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::os::fd::BorrowedFd;
+use std::{fmt, io};
 
-use ipsec::esp::{DropReason, Flow, Routes};
-use ipsec::policy::Selector;
+use ipsec::esp::{DropReason, Flow};
 use ipsec::types::{Epoch, Segment, Spi};
 use raft::state::NodeId;
 
 use super::outbound::Packets;
 use super::worker::WorkerCore;
 use crate::io::clock::Clock;
-use crate::io::{Outside, Route, SendBatch};
-use frame::{Header, RelayPayload};
+use crate::io::{Drops, RecvBatch};
+use frame::{HANDED_OFF, Header, RelayPayload};
 
-pub use inlet::Inlet;
+pub use inlet::{Frames, Inlet};
 
-/// Mask that keeps DSCP and clears ECN between nodes. The client path's ECN mark is in the frame header (RFC 6040,
-/// 4.1).
-const DSCP: u8 = 0xfc;
+/// The longest packet that is relayed: with its header and sealing, it still fits one UDP datagram.
+const PACKET_LEN_MAX: usize = 65_400;
 
 /// A segment's owner according to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,23 +43,28 @@ pub struct Owner {
     pub epoch: Epoch,
 }
 
-/// Seals frames for other nodes. Each worker has its own instance.
-pub trait Seal: Send {
-    /// Returns the headroom and tailroom that sealing needs, in bytes.
-    fn room(&self) -> (usize, usize);
+/// One worker's connection to the other nodes.
+pub trait RelayLink: Send + fmt::Debug {
+    /// Queues a frame for `to`. Returns false if there is no session with that node.
+    fn queue(&mut self, to: NodeId, header: &Header, packet: &[u8]) -> bool;
 
-    /// Seals `frame` in place, using its headroom and tailroom, and returns the destination address. Returns `None` if
-    /// there is no session with that node.
-    fn seal(&mut self, to: NodeId, frame: &mut [u8]) -> Option<SocketAddr>;
+    /// Returns whether the queued frames must be sent before the next is queued.
+    fn is_full(&self) -> bool;
 
-    /// Called after a batch is sent, to invalidate cached lookups.
-    fn flushed(&mut self);
-}
+    /// Seals and sends the queued frames.
+    fn flush(&mut self);
 
-/// The sealer and send-only socket for relaying to other nodes.
-pub struct RelayLink {
-    pub seal: Box<dyn Seal>,
-    pub outside: Box<dyn Outside>,
+    /// Discards the queued frames and returns their number.
+    fn discard(&mut self) -> usize;
+
+    /// Reads one batch into `buffer` and appends its frames to `frames`. Returns false if nothing was pending.
+    fn receive(&mut self, buffer: &mut RecvBatch, frames: &mut Frames) -> io::Result<bool>;
+
+    /// Returns the descriptor to poll before `receive`, or `None` if all frames arrive through the inlet.
+    fn fd(&self) -> Option<BorrowedFd<'_>>;
+
+    /// Returns the drop counters of the link's sockets.
+    fn drops(&self) -> Drops;
 }
 
 /// The reason why a packet was not relayed or a frame was not accepted.
@@ -104,30 +108,29 @@ impl RelayDrop {
     }
 }
 
-/// A worker's relay state: segment owners, cluster-wide selectors and the link.
+/// A worker's relay state: segment owners, the link to other nodes and the queues to other workers.
 pub(super) struct Relay {
     owners: [Option<Owner>; Segment::COUNT],
-    /// Maps the remote selectors of all IKE SAs in the cluster to their SPIs.
-    routes: Routes<Spi>,
-    selectors: HashMap<Spi, Vec<Selector>>,
-    link: Option<RelayLink>,
-    batch: SendBatch,
+    pub link: Option<Box<dyn RelayLink>>,
+    /// The link's descriptor is not in the poller yet.
+    pub link_changed: bool,
+    /// The index of this worker.
+    index: usize,
+    workers: Inlet,
 }
 
 impl Relay {
-    pub fn new() -> Relay {
-        Relay {
-            owners: [None; Segment::COUNT],
-            routes: Routes::default(),
-            selectors: HashMap::new(),
-            link: None,
-            batch: SendBatch::new(),
-        }
+    pub fn new(index: usize, workers: Inlet) -> Relay {
+        Relay { owners: [None; Segment::COUNT], link: None, link_changed: false, index, workers }
     }
 
-    pub fn set_link(&mut self, link: RelayLink) {
-        self.batch.clear();
-        self.link = Some(link);
+    pub fn set_link(&mut self, link: Box<dyn RelayLink>) {
+        (self.link, self.link_changed) = (Some(link), true);
+    }
+
+    /// Returns whether another worker of this node is responsible for `segment`.
+    pub fn is_other_workers(&self, segment: Segment) -> bool {
+        self.workers.worker_of(segment) != self.index
     }
 
     /// Sets a segment's owner, unless its epoch is older than the known one: the log still names this node while a
@@ -138,30 +141,6 @@ impl Relay {
         if !is_old {
             *known = owner;
         }
-    }
-
-    /// Replaces the remote selectors of an IKE SA. An empty list removes the SA.
-    pub fn set_remote_selectors(&mut self, ike: Spi, remote: Vec<Selector>) {
-        for selector in self.selectors.remove(&ike).unwrap_or_default() {
-            self.routes.remove(&selector, ike);
-        }
-        for selector in &remote {
-            self.routes.insert(selector, ike);
-        }
-        if !remote.is_empty() {
-            self.selectors.insert(ike, remote);
-        }
-    }
-
-    /// Returns the segment of the newest SA among the longest-prefix matches for `destination`. Returns `None` if there
-    /// is no match or one of them is served here.
-    pub fn remote_segment(&self, destination: IpAddr, is_here: impl Fn(Segment) -> bool) -> Option<Segment> {
-        if self.routes.is_empty() {
-            return None;
-        }
-        let candidates = self.routes.candidates(destination).next()?;
-        let here = candidates.iter().any(|spi| is_here(spi.segment()));
-        candidates.last().filter(|_| !here).map(|spi| spi.segment())
     }
 
     fn owner(&self, segment: Segment) -> Option<Owner> {
@@ -181,12 +160,26 @@ impl<C: Clock> WorkerCore<C> {
         self.table.served(segment).is_some()
     }
 
-    /// Relays a client's packet for a segment that is not served here.
-    pub fn relay_outer(&mut self, segment: Segment, payload: RelayPayload, tos: u8, packet: &[u8]) {
-        self.relay_packet(segment, payload, tos, frame::HOPS_MAX, packet);
+    /// Passes on a packet that this node received directly, for a segment that this worker does not serve. With
+    /// `seen_by_all`, the owner has received its own copy.
+    pub fn pass_on(
+        &mut self,
+        segment: Segment,
+        payload: RelayPayload,
+        tos: u8,
+        seen_by_all: bool,
+        packet: &[u8],
+    ) {
+        if self.held.is_open(segment) {
+            self.hold(segment, payload, tos, packet);
+        } else if seen_by_all && !self.relay.is_other_workers(segment) {
+            self.stats.count_relay(RelayDrop::SeenByAll);
+        } else {
+            self.relay_packet(segment, payload, tos, frame::HOPS_MAX, packet);
+        }
     }
 
-    /// Relays the inner packets of a flow whose SA is served by another node.
+    /// Relays the inner packets of a flow to the owner of `segment`.
     pub fn relay_inner<P: Packets>(&mut self, segment: Segment, flow: &Flow, packets: &mut P) {
         while let Some(packet) = packets.next() {
             self.relay_packet(segment, RelayPayload::Inner, flow.tos, frame::HOPS_MAX, packet);
@@ -209,21 +202,26 @@ impl<C: Clock> WorkerCore<C> {
         if self.relay.owner(header.segment).is_none_or(|owner| owner.epoch < header.epoch) {
             return self.stats.count_relay(RelayDrop::Ahead);
         }
-        match header.hops.min(frame::HOPS_MAX).checked_sub(1) {
+        match header.hops.checked_sub(1) {
             None | Some(0) => self.stats.count_relay(RelayDrop::Hops),
             Some(hops) => self.relay_packet(header.segment, header.payload, header.tos, hops, packet),
         }
     }
 
     fn relay_packet(&mut self, segment: Segment, payload: RelayPayload, tos: u8, hops: u8, packet: &[u8]) {
-        match self.seal_for_owner(segment, payload, tos, hops, packet) {
+        if self.relay.is_other_workers(segment) {
+            let header = Header { payload, hops: HANDED_OFF, tos, segment, epoch: Epoch(0) };
+            self.stats.handed_off += 1;
+            return self.relay.workers.push_packet(&header, packet);
+        }
+        match self.queue_for_owner(segment, payload, tos, hops, packet) {
             Ok(()) => self.stats.relayed += 1,
             Err(RelayError::Owner(reason)) => self.stats.drops.count(reason),
             Err(RelayError::Relay(reason)) => self.stats.count_relay(reason),
         }
     }
 
-    fn seal_for_owner(
+    fn queue_for_owner(
         &mut self,
         segment: Segment,
         payload: RelayPayload,
@@ -234,44 +232,27 @@ impl<C: Clock> WorkerCore<C> {
         // A segment that is assigned to this node but not yet served counts as unowned.
         let owner = self.relay.owner(segment).ok_or(RelayError::Owner(DropReason::NotOwner))?;
         let node = owner.node.ok_or(RelayError::Owner(DropReason::NotOwner))?;
-        let Some(link) = &self.relay.link else { return Err(RelayError::Relay(RelayDrop::NoSession)) };
-        let header = Header { payload, hops, tos, segment, epoch: owner.epoch };
-        let (headroom, tailroom) = link.seal.room();
-        let len = headroom + header.emitted_len() + packet.len() + tailroom;
-        if self.relay.batch.slot(len).is_none() {
+        if packet.len() > PACKET_LEN_MAX {
+            return Err(RelayError::Owner(DropReason::TooBig));
+        }
+        if self.relay.link.as_ref().is_some_and(|link| link.is_full()) {
             self.flush_relay();
         }
-        let Relay { batch, link: Some(link), .. } = &mut self.relay else {
-            return Err(RelayError::Relay(RelayDrop::NoSession));
-        };
-        let frame = batch.slot(len).ok_or(RelayError::Owner(DropReason::TooBig))?;
-        let content = &mut frame[headroom..len - tailroom];
-        header.emit(content);
-        content[header.emitted_len()..].copy_from_slice(packet);
-        let peer = link.seal.seal(node, frame).ok_or(RelayError::Relay(RelayDrop::NoSession))?;
-        batch.commit(Route { peer, tos: tos & DSCP }, len);
-        Ok(())
+        let header = Header { payload, hops, tos, segment, epoch: owner.epoch };
+        let queued = self.relay.link.as_mut().is_some_and(|link| link.queue(node, &header, packet));
+        if queued { Ok(()) } else { Err(RelayError::Relay(RelayDrop::NoSession)) }
     }
 
-    /// Sends the queued relay frames, or drops them as stale if the lease has expired.
+    /// Sends the frames queued for other workers and nodes, or drops them as stale if the lease has expired.
     pub fn flush_relay(&mut self) {
         let has_lease = self.holds_lease();
-        let Relay { batch, link, .. } = &mut self.relay;
-        match link {
-            Some(link) if has_lease && !batch.is_empty() => {
-                link.outside.send(batch);
-                link.seal.flushed();
-            }
-            _ => {
-                self.stats.drops.add(DropReason::NoLease, batch.len() as u64);
-                batch.clear();
-            }
+        let Relay { link, workers, .. } = &mut self.relay;
+        if has_lease {
+            workers.flush();
+            link.iter_mut().for_each(|link| link.flush());
+        } else {
+            let stale = workers.discard() + link.as_mut().map_or(0, |link| link.discard());
+            self.stats.drops.add(DropReason::NoLease, stale as u64);
         }
-    }
-}
-
-impl fmt::Debug for RelayLink {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RelayLink")
     }
 }

@@ -1,11 +1,13 @@
-//! Processes opened relay frames from other nodes. Outer packets are handled like those from the local sockets, and
+//! Processes frames from other nodes and workers. Outer packets are handled like those from the local sockets, and
 //! inner packets like those from the local TUN device.
+
+use std::io;
 
 use ipsec::esp::{Arrival, DropReason, Flow, Origin};
 use ipsec::types::Millis;
 use ipsec::wire::Class;
 
-use super::frame::{Header, RelayPayload};
+use super::frame::{HANDED_OFF, Header, RelayPayload};
 use super::inlet::Frames;
 use super::{RelayDrop, frame};
 use crate::datapath::outbound::{RelayedPacket, SinglePacket};
@@ -15,8 +17,19 @@ use crate::datapath::worker::EventLoop;
 use crate::io::clock::Clock;
 
 impl<C: Clock> EventLoop<C> {
-    /// Processes the frames that other nodes have relayed.
-    pub fn process_relayed(&mut self, now: Millis) {
+    /// Processes one batch of frames from the link. Returns false if it was empty.
+    pub fn process_link(&mut self, now: Millis) -> io::Result<bool> {
+        let Some(link) = &mut self.core.relay.link else { return Ok(false) };
+        let mut frames = std::mem::take(&mut self.from_link);
+        let received = link.receive(&mut self.received, &mut frames)?;
+        self.process_frames(now, &mut frames);
+        frames.clear();
+        self.from_link = frames;
+        Ok(received)
+    }
+
+    /// Processes the frames that the mesh thread and other workers have queued.
+    pub fn process_inlet(&mut self, now: Millis) {
         if let Some(mut frames) = self.outlet.take() {
             self.process_frames(now, &mut frames);
             self.outlet.recycle(frames);
@@ -57,7 +70,19 @@ impl<C: Clock> EventLoop<C> {
         };
         let range = range.start + header.emitted_len()..range.end;
         let packet = &frames.octets[range.clone()];
+        let handed_off = header.hops == HANDED_OFF;
         match core.table.served(header.segment) {
+            // The sending node has a different number of workers.
+            None if core.relay.is_other_workers(header.segment) => {
+                core.relay.workers.push(&frames.octets[frames.ranges[index].clone()]);
+                return None;
+            }
+            // An outer packet is handed off because it was part of an aggregate, which the owner may have filtered out.
+            None if handed_off => {
+                let seen_by_all = core.shared_mac.inside && header.payload == RelayPayload::Inner;
+                core.pass_on(header.segment, header.payload, header.tos, seen_by_all, packet);
+                return None;
+            }
             None if core.held.is_open(header.segment) => {
                 if !core.held.hold_frame(&header, &frames.octets[frames.ranges[index].clone()]) {
                     core.stats.count_relay(RelayDrop::Held);
@@ -79,6 +104,7 @@ impl<C: Clock> EventLoop<C> {
             RelayPayload::Outer { carries, peer, local } => (carries, peer, local),
             RelayPayload::Inner => {
                 match Flow::of(packet) {
+                    Ok(flow) if handed_off => core.send(now, &flow, &mut SinglePacket(Some(packet))),
                     Ok(flow) => core.send(now, &flow, &mut RelayedPacket(SinglePacket(Some(packet)))),
                     Err(_) => core.stats.drops.count(DropReason::Malformed),
                 }

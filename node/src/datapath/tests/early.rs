@@ -77,12 +77,8 @@ fn early_packets_are_dropped_on_overflow_timeout_and_rejection() {
 #[test]
 fn migration_relays_early_packets() {
     let (mut next, mut env) = (worker_without_child(), worker_without_child());
-    let (outside, socket) = FakeOutside::new();
-    let seal = Box::new(relay::FakeSeal);
-    env.execute(vec![
-        WorkerCommand::Link(crate::datapath::relay::RelayLink { seal, outside: Box::new(outside) }),
-        expect(Some(OURS)),
-    ]);
+    let socket = env.link();
+    env.execute(vec![expect(Some(OURS))]);
     next.execute(vec![expect(Some(OURS))]);
     deliver_esp(&mut env, 100);
     let (closed, mut reply) = tokio::sync::oneshot::channel();

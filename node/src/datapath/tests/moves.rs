@@ -3,11 +3,11 @@
 use ipsec::esp::Replay;
 use tokio::sync::oneshot;
 
-use super::relay::{FakeSeal, OTHER, deliver_frames, owned_by};
+use super::relay::{OTHER, Sent, deliver_frames, owned_by};
 use super::*;
 use crate::datapath::ClosedSegment;
 use crate::datapath::held::Forwarded;
-use crate::datapath::relay::{Owner, RelayDrop, RelayLink};
+use crate::datapath::relay::{Owner, RelayDrop};
 
 const NEXT: Epoch = Epoch(EPOCH.0 + 1);
 
@@ -15,20 +15,18 @@ const NEXT: Epoch = Epoch(EPOCH.0 + 1);
 struct Migration {
     owner: TestWorker,
     next: TestWorker,
-    relayed: OutsideHandle,
+    relayed: Sent,
     shared_mac: bool,
 }
 
 impl Migration {
     fn new(shared_mac: bool) -> Migration {
         let (mut owner, mut next) = (TestWorker::serving(1_000), TestWorker::new());
-        let (outside, relayed) = FakeOutside::new();
-        let link = WorkerCommand::Link(RelayLink { seal: Box::new(FakeSeal), outside: Box::new(outside) });
-        let selectors = || WorkerCommand::RemoteSelectors { ike: IKE, remote: vec![net("10.9.0.7", 32)] };
-        owner.execute(vec![link, selectors()]);
+        let relayed = owner.link();
         next.hold_lease(Millis(u64::MAX));
-        next.execute(vec![selectors(), WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
+        next.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
         for env in [&mut owner, &mut next] {
+            env.enter(IKE, vec![child(block(1))]);
             env.event_loop.core.shared_mac = SharedMacSides { outside: shared_mac, inside: shared_mac };
         }
         Migration { owner, next, relayed, shared_mac }
@@ -206,11 +204,7 @@ fn abandoned_migration_loses_only_held_packets() {
 #[test]
 fn held_packets_are_relayed_to_new_owner_after_failover() {
     let mut migration = Migration::new(false);
-    let (outside, relayed) = FakeOutside::new();
-    migration.next.execute(vec![WorkerCommand::Link(RelayLink {
-        seal: Box::new(FakeSeal),
-        outside: Box::new(outside),
-    })]);
+    let relayed = migration.next.link();
     migration.open();
     let sealed: Vec<Vec<u8>> = (0..3).map(|n| migration.owner.client_seals(&upstream(100 + n))).collect();
     let arrives = |migration: &mut Migration, packet: &[u8]| {

@@ -1,47 +1,88 @@
 //! Relaying between two workers: a packet that arrives at the wrong node has the same effect as at its owner.
 
+use std::sync::Mutex;
+
 use ipsec::types::Segment;
 use raft::state::NodeId;
 
 use super::*;
 use crate::datapath::relay::frame::{HOPS_MAX, Header, INNER_LEN, RelayPayload};
-use crate::datapath::relay::{Owner, RelayDrop, RelayLink, Seal};
+use crate::datapath::relay::{Frames, Owner, RelayDrop, RelayLink};
+use crate::io::{Drops, RecvBatch};
 
 pub(super) const OTHER: NodeId = NodeId(2);
 const GONE: NodeId = NodeId(9);
-const OTHER_ADDRESS: &str = "198.18.0.12:7400";
-const HEADROOM: usize = 3;
-const TAILROOM: usize = 2;
 
-/// A sealer that writes marker bytes around the frame, and has a session only with `OTHER`.
-pub(super) struct FakeSeal;
+/// The frames that a `FakeLink` has sent.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sent(Arc<Mutex<Vec<Box<[u8]>>>>);
 
-impl Seal for FakeSeal {
-    fn room(&self) -> (usize, usize) {
-        (HEADROOM, TAILROOM)
+impl Sent {
+    pub fn take(&self) -> Vec<Box<[u8]>> {
+        std::mem::take(&mut self.0.lock().unwrap())
     }
-
-    fn seal(&mut self, to: NodeId, frame: &mut [u8]) -> Option<std::net::SocketAddr> {
-        frame[..HEADROOM].fill(0xaa);
-        let len = frame.len();
-        frame[len - TAILROOM..].fill(0xbb);
-        (to == OTHER).then(|| address(OTHER_ADDRESS))
-    }
-
-    fn flushed(&mut self) {}
 }
 
-/// Creates a node that serves nothing and has `OTHER` as every segment's owner. Also returns its relay socket.
-pub(super) fn wrong_node() -> (TestWorker, OutsideHandle) {
+/// A link that has a session only with `OTHER`.
+#[derive(Debug)]
+struct FakeLink {
+    queued: Vec<Box<[u8]>>,
+    sent: Sent,
+}
+
+impl RelayLink for FakeLink {
+    fn queue(&mut self, to: NodeId, header: &Header, packet: &[u8]) -> bool {
+        self.queued.extend((to == OTHER).then(|| header.frame(packet)));
+        to == OTHER
+    }
+
+    fn is_full(&self) -> bool {
+        self.queued.len() == 16
+    }
+
+    fn flush(&mut self) {
+        self.sent.0.lock().unwrap().append(&mut self.queued);
+    }
+
+    fn discard(&mut self) -> usize {
+        self.queued.drain(..).count()
+    }
+
+    fn receive(&mut self, _: &mut RecvBatch, _: &mut Frames) -> std::io::Result<bool> {
+        Ok(false)
+    }
+
+    fn fd(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+        None
+    }
+
+    fn drops(&self) -> Drops {
+        Drops::default()
+    }
+}
+
+impl TestWorker {
+    /// Gives the worker a link to `OTHER`.
+    pub(super) fn link(&mut self) -> Sent {
+        let sent = Sent::default();
+        self.execute(vec![WorkerCommand::Link(Box::new(FakeLink {
+            queued: Vec::new(),
+            sent: sent.clone(),
+        }))]);
+        sent
+    }
+}
+
+/// Creates a node that serves nothing and has `OTHER` as every segment's owner. Also returns what it relays.
+pub(super) fn wrong_node() -> (TestWorker, Sent) {
     let mut env = TestWorker::new();
-    let (outside, socket) = FakeOutside::new();
     env.hold_lease(Millis(u64::MAX));
-    env.execute(vec![
-        WorkerCommand::Link(RelayLink { seal: Box::new(FakeSeal), outside: Box::new(outside) }),
-        WorkerCommand::Owners(Segment::all().map(|segment| (segment, owned_by(OTHER))).collect()),
-        WorkerCommand::RemoteSelectors { ike: IKE, remote: vec![net("10.9.0.7", 32)] },
-    ]);
-    (env, socket)
+    env.execute(vec![WorkerCommand::Owners(
+        Segment::all().map(|segment| (segment, owned_by(OTHER))).collect(),
+    )]);
+    env.enter(IKE, vec![child(block(1))]);
+    let sent = env.link();
+    (env, sent)
 }
 
 pub(super) fn owned_by(node: NodeId) -> Option<Owner> {
@@ -49,9 +90,8 @@ pub(super) fn owned_by(node: NodeId) -> Option<Owner> {
 }
 
 /// Delivers the frames that one node sent to another, and returns their headers.
-pub(super) fn deliver_frames(socket: &OutsideHandle, to: &mut TestWorker) -> Vec<Header> {
-    let headers = sent(socket).into_iter().map(|(route, frame)| {
-        assert_eq!(route.peer, address(OTHER_ADDRESS));
+pub(super) fn deliver_frames(socket: &Sent, to: &mut TestWorker) -> Vec<Header> {
+    let headers = socket.take().into_iter().map(|frame| {
         to.inlet.push(&frame);
         Header::parse(&frame).unwrap()
     });
@@ -59,17 +99,6 @@ pub(super) fn deliver_frames(socket: &OutsideHandle, to: &mut TestWorker) -> Vec
     to.inlet.flush();
     to.run_once();
     headers
-}
-
-/// Returns the sent frames without the marker bytes.
-fn sent(socket: &OutsideHandle) -> Vec<(Route, Vec<u8>)> {
-    let strip = |(route, frame): (Route, Vec<u8>)| {
-        let (before, rest) = frame.split_at(HEADROOM);
-        let (frame, behind) = rest.split_at(rest.len() - TAILROOM);
-        assert_eq!((before, behind), (&[0xaa; HEADROOM][..], &[0xbb; TAILROOM][..]));
-        (route, frame.to_vec())
-    };
-    socket.take().into_iter().map(strip).collect()
 }
 
 fn relay_dropped(env: &TestWorker, reason: RelayDrop) -> u64 {
@@ -160,10 +189,10 @@ fn inner_packet_is_relayed_to_owner_and_sent_to_client() {
     assert_eq!(wrong.dropped(DropReason::NoPolicy), 1, "no SA covers the address");
     deliver_frames(&socket, &mut owner);
     assert_eq!(owner.client_opens(), [downstream(100)]);
-    wrong.execute(vec![WorkerCommand::RemoteSelectors { ike: IKE, remote: vec![] }]);
+    wrong.directory.update([(IKE, None::<Arc<Vec<ChildRecord>>>)]);
     wrong.inside.deliver(&downstream(100));
     wrong.run_once();
-    assert_eq!((sent(&socket).len(), wrong.dropped(DropReason::NoPolicy)), (0, 2), "the SA is gone");
+    assert_eq!((socket.take().len(), wrong.dropped(DropReason::NoPolicy)), (0, 2), "the SA is gone");
 }
 
 #[test]
@@ -175,16 +204,16 @@ fn relay_uses_longest_prefix_across_cluster() {
         remote_ts: vec![net("10.9.0.0", 16)],
         ..child(block(100))
     };
+    wrong.enter(site, vec![wide.clone()]);
     wrong.execute(vec![
         WorkerCommand::Serve { segment: site.segment(), epoch: EPOCH },
         WorkerCommand::Install(Box::new(Install { ike: site, ..install(wide, path()) })),
-        WorkerCommand::RemoteSelectors { ike: site, remote: vec![net("10.9.0.0", 16)] },
     ]);
     wrong.inside.deliver(&downstream(100));
     wrong.inside.deliver(&udp([10, 1, 2, 3], [10, 9, 0, 8], 10, true));
     wrong.run_once();
-    let relayed = sent(&socket);
-    assert_eq!((relayed.len(), &relayed[0].1[INNER_LEN..]), (1, &downstream(100)[..]));
+    let relayed = socket.take();
+    assert_eq!((relayed.len(), &relayed[0][INNER_LEN..]), (1, &downstream(100)[..]));
     assert_eq!(wrong.nat_t.take().len(), 1, "the rest of the network is served here");
 }
 
@@ -200,7 +229,7 @@ fn frame_is_relayed_once_more_after_owner_change() {
     assert_eq!(hops, [HOPS_MAX]);
     let hops: Vec<u8> = deliver_frames(&second, &mut lost).iter().map(|header| header.hops).collect();
     assert_eq!(hops, [HOPS_MAX - 1]);
-    assert!(sent(&third).is_empty());
+    assert!(third.take().is_empty());
     assert_eq!((relay_dropped(&former, RelayDrop::Hops), relay_dropped(&lost, RelayDrop::Hops)), (0, 1));
     let (mut wrong, socket) = wrong_node();
     let forged = Header { payload: RelayPayload::Inner, hops: 255, tos: 0, segment: SEGMENT, epoch: EPOCH };
@@ -209,7 +238,7 @@ fn frame_is_relayed_once_more_after_owner_change() {
     wrong.inlet.push(&frame);
     wrong.inlet.flush();
     wrong.run_once();
-    assert_eq!(Header::parse(&sent(&socket)[0].1).unwrap().hops, HOPS_MAX - 1);
+    assert_eq!(Header::parse(&socket.take()[0]).unwrap().hops, HOPS_MAX - 1);
 }
 
 /// A node whose log is behind neither opens nor relays the frame.
@@ -234,7 +263,7 @@ fn frame_with_newer_epoch_is_dropped() {
     wrong.nat_t.deliver(peer(), &packet);
     wrong.run_once();
     deliver_frames(&frames, &mut behind);
-    assert_eq!((sent(&socket).len(), relay_dropped(&behind, RelayDrop::Ahead)), (0, 1));
+    assert_eq!((socket.take().len(), relay_dropped(&behind, RelayDrop::Ahead)), (0, 1));
     // A frame with an older epoch is accepted: the sender is behind but chose the right node.
     owner.execute(vec![WorkerCommand::Serve { segment: SEGMENT, epoch: Epoch(newer.0 + 1) }]);
     wrong.nat_t.deliver(peer(), &packet);
@@ -267,7 +296,7 @@ fn relay_drops_packet_without_owner_session_or_lease() {
     wrong.execute(vec![WorkerCommand::Owners(vec![(SEGMENT, owned_by(OTHER))])]);
     wrong.event_loop.core.lease = LeaseSnapshot::default();
     assert_eq!((deliver(&mut wrong), wrong.dropped(DropReason::NoLease)), (2, 1));
-    assert!(sent(&socket).is_empty());
+    assert!(socket.take().is_empty());
 }
 
 #[test]
@@ -278,10 +307,10 @@ fn shared_mac_relays_only_aggregates() {
     wrong.nat_t.deliver(peer(), &one);
     wrong.inside.deliver(&downstream(100));
     wrong.run_once();
-    assert_eq!((sent(&socket).len(), relay_dropped(&wrong, RelayDrop::SeenByAll)), (0, 2));
+    assert_eq!((socket.take().len(), relay_dropped(&wrong, RelayDrop::SeenByAll)), (0, 2));
     wrong.nat_t.deliver_aggregate(peer(), &[&one[..], &two].concat(), one.len());
     wrong.run_once();
-    assert_eq!(sent(&socket).len(), 2);
+    assert_eq!(socket.take().len(), 2);
 }
 
 /// An ICMP path MTU update is applied by the SA's owner.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::{GatewaySource, compile};
 use crate::datapath::relay::frame::{HOPS_MAX, Header, RelayPayload};
-use crate::datapath::relay::{Owner, RelayDrop, RelayLink};
+use crate::datapath::relay::{Owner, RelayDrop};
 use crate::datapath::traps::Trap;
 
 const TEXT: &str = r#"
@@ -77,17 +77,15 @@ fn unmatched_and_expired_packets_are_dropped() {
 #[test]
 fn relayed_packet_is_not_relayed_again_by_trap() {
     let segment = traps()[0].segment;
-    let (outside, socket) = FakeOutside::new();
-    let link = RelayLink { seal: Box::new(relay::FakeSeal), outside: Box::new(outside) };
     let other = Some(Owner { node: Some(relay::OTHER), epoch: EPOCH });
     let mut env = TestWorker::new();
     env.hold_lease(Millis(u64::MAX));
     env.execute(vec![
         WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH },
-        WorkerCommand::Link(link),
         WorkerCommand::Owners(vec![(segment, other)]),
         WorkerCommand::Traps(traps()),
     ]);
+    let socket = env.link();
     assert_ne!(segment, SEGMENT);
     env.inside.deliver(&downstream(100));
     env.run_once();

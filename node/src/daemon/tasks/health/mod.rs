@@ -76,8 +76,13 @@ async fn watch(context: &HealthContext) {
             if index == workers.len() {
                 workers.push(CounterSnapshot::default());
             }
-            counters.export(metrics, &mut workers[index]);
+            counters.export(metrics, index, &mut workers[index]);
         }
+        let waiting = context
+            .worker
+            .counters()
+            .map(|counters| counters.waiting.load(std::sync::atomic::Ordering::Relaxed));
+        metrics.queue_length(Queue::Block, waiting.sum::<u64>() as usize);
         for (reason, reported) in LinkRefusal::ALL.into_iter().zip(&mut refused) {
             let count = context.links.counters().refused(reason);
             metrics.link_refused(reason.label(), count - *reported);
