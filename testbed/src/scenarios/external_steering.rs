@@ -89,7 +89,7 @@ fn sprayed(env: &TestEnv) -> Result {
 }
 
 /// Sets the next hops of the routers on both sides to `edges`.
-fn set_next_hops(bridge: &ClusterFixture, edges: &[Edge]) -> Result {
+pub(super) fn set_next_hops(bridge: &ClusterFixture, edges: &[Edge]) -> Result {
     let outer: Vec<_> = edges.iter().map(|edge| edge.outside()).collect();
     spray::over(&bridge.cluster.client, &format!("{SERVICE}/32"), &outer)?;
     let inner: Vec<_> = edges.iter().map(|edge| edge.inside()).collect();

@@ -54,6 +54,7 @@ mod steps;
 mod systemd_late_address;
 mod systemd_service;
 mod wire_checks;
+mod workers;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -97,6 +98,7 @@ pub fn all() -> Vec<Scenario> {
         crash_restart::LIST,
         disk_full::LIST,
         wire_checks::LIST,
+        workers::LIST,
         init_flood::LIST,
         certificates::LIST,
         eap_mschapv2::LIST,

@@ -237,6 +237,7 @@ impl World {
             own_clock: false,
             build: Build::Current,
             site: Site::First,
+            workers: None,
             dir: self.path("node"),
         }
     }

@@ -43,6 +43,8 @@ pub struct Machine {
     pub build: Build,
     /// The site whose service addresses it uses.
     pub site: Site,
+    /// The number of workers. `None` means that of `PONTOON_WORKERS`, or else the default.
+    pub workers: Option<usize>,
     /// The directory for its files; created when the node starts.
     pub dir: PathBuf,
 }
@@ -375,11 +377,15 @@ fn node_toml(machine: &Machine) -> String {
     let Machine { name, advertise, steering, profile, site, .. } = machine;
     let (service, inside, inside6) = (site.at(SERVICE), site.at(INSIDE), site.at6(INSIDE6));
     let dir = machine.dir.display();
+    // The released program rejects the key.
+    let everywhere = std::env::var("PONTOON_WORKERS").ok().filter(|_| machine.build != Build::Released);
+    let workers = machine.workers.map(|workers| workers.to_string()).or(everywhere);
+    let workers = workers.map(|workers| format!("workers   = {workers}\n")).unwrap_or_default();
     format!(
         r#"name      = "{name}"
 advertise = "{advertise}:7400"
 data_dir  = "{dir}/data"
-
+{workers}
 [control]
 socket = "{dir}/control.sock"
 http   = "{METRICS}"

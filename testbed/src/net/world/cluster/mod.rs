@@ -73,6 +73,8 @@ pub struct ClusterSpec {
     /// The build that the nodes run.
     pub build: Build,
     pub site: Site,
+    /// The number of workers of the first nodes. The others use the default.
+    pub workers: &'static [usize],
 }
 
 impl Default for ClusterSpec {
@@ -87,6 +89,7 @@ impl Default for ClusterSpec {
             own_clocks: false,
             build: Build::Current,
             site: Site::First,
+            workers: &[],
         }
     }
 }
@@ -239,6 +242,7 @@ impl Cluster {
             own_clock: spec.own_clocks,
             build: spec.build,
             site,
+            workers: spec.workers.get(edge.0).copied(),
         })?);
         self.machines.push(machine);
         Ok(())
