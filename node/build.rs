@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fence.proto",
         "forward.proto",
         "half_open.proto",
+        "load.proto",
         "migration.proto",
         "session_timeout.proto",
         "stats.proto",

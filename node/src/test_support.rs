@@ -79,6 +79,7 @@ pub(crate) async fn member_with(
         port: mesh::MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap(),
         links: Arc::new(TlsLinks::bind("127.0.0.1:0".parse().unwrap(), &raft::timing::CI).await.unwrap()),
         timing: Timing::CI,
+        balance_by_load: true,
     };
     member::start(context.clone(), me, mailboxes.clone(), FilterHandle::new().0, wires, stop.subscribe())
         .await

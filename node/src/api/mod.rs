@@ -216,6 +216,9 @@ pub struct SegmentRow {
     pub epoch: u32,
     pub state: SegmentState,
     pub ike_sas: u64,
+    /// Inner traffic of both directions in the last five seconds. `None` if the owner does not report it.
+    pub bytes_per_s: Option<u64>,
+    pub packets_per_s: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ pub struct EventsArgs {
     #[arg(short, long)]
     pub follow: bool,
     /// Show only these kinds of event
-    #[arg(long, value_delimiter = ',', value_parser = ["handover", "ike", "raft", "config", "health"])]
+    #[arg(long, value_delimiter = ',', value_parser = ["handover", "ike", "raft", "config", "health", "balance"])]
     pub kind: Vec<String>,
 }
 

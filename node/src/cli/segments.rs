@@ -1,4 +1,5 @@
-//! `pontoon segments`: shows segment ownership. The table merges runs of equal segments; JSON and TSV list all 256.
+//! `pontoon segments`: shows segment ownership and traffic. The table merges runs of equal segments; JSON and TSV list
+//! all 256.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use clap::{Args, Subcommand};
 
 use super::Context;
 use crate::api::{MovedSegment, SegmentRow, Segments, variant_name};
-use crate::config::units::grouped;
+use crate::config::units::{format_bytes, grouped};
 use crate::control::Call;
 use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
@@ -65,7 +66,7 @@ fn moved_rows(moved: &MovedSegment) -> Rows {
 }
 
 pub fn text(segments: &Segments) -> String {
-    let mut table = Rows::new(&["segments", "owner", "standby", "epoch>", "ike sas>", "state"]);
+    let mut table = Rows::new(&["segments", "owner", "standby", "epoch>", "ike sas>", "state", "traffic>"]);
     let alike = |a: &SegmentRow, b: &SegmentRow| {
         (&a.owner, &a.standby, a.epoch, a.state) == (&b.owner, &b.standby, b.epoch, b.state)
     };
@@ -75,6 +76,7 @@ pub fn text(segments: &Segments) -> String {
             1 => first.segment.to_string(),
             _ => format!("{}-{}", first.segment, last.segment),
         };
+        let bytes_per_s: Option<u64> = run.iter().map(|row| row.bytes_per_s).sum();
         table.push(vec![
             range,
             or_dash(&first.owner),
@@ -82,13 +84,23 @@ pub fn text(segments: &Segments) -> String {
             first.epoch.to_string(),
             grouped(run.iter().map(|row| row.ike_sas).sum()),
             variant_name(&first.state),
+            or_dash(&bytes_per_s.map(|bytes| format!("{}/s", format_bytes(bytes)))),
         ]);
     }
     table.table()
 }
 
 fn rows(segments: &Segments) -> Rows {
-    let mut rows = Rows::new(&["segment", "owner", "standby", "epoch", "state", "ike_sas"]);
+    let mut rows = Rows::new(&[
+        "segment",
+        "owner",
+        "standby",
+        "epoch",
+        "state",
+        "ike_sas",
+        "bytes_per_s",
+        "packets_per_s",
+    ]);
     for row in &segments.segments {
         rows.push(vec![
             row.segment.to_string(),
@@ -97,6 +109,8 @@ fn rows(segments: &Segments) -> Rows {
             row.epoch.to_string(),
             variant_name(&row.state),
             row.ike_sas.to_string(),
+            or_dash(&row.bytes_per_s),
+            or_dash(&row.packets_per_s),
         ]);
     }
     rows

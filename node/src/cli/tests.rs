@@ -76,10 +76,10 @@ quorum 1 of 1; digests agree
     assert_eq!(
         segments::text(&fake::segments()),
         "\
-SEGMENTS  OWNER   STANDBY  EPOCH  IKE SAS  STATE
-0-6       edge-1  -            3        0  owned
-7         -       -            3        0  unowned
-8-255     edge-1  -            3        1  owned
+SEGMENTS  OWNER   STANDBY  EPOCH  IKE SAS  STATE     TRAFFIC
+0-6       edge-1  -            3        0  owned       0 B/s
+7         -       -            3        0  unowned         -
+8-255     edge-1  -            3        1  owned    2.5 MB/s
 "
     );
     let sas = api::Sas { sas: vec![fake::sa()] };
@@ -186,7 +186,10 @@ fn json_keys_are_stable() {
     );
     assert_eq!(members["cluster_version"], json!(1));
     let segments = document(&fake::segments());
-    assert_eq!(keys(&segments["segments"][0]), ["segment", "owner", "standby", "epoch", "state", "ike_sas"]);
+    assert_eq!(
+        keys(&segments["segments"][0]),
+        ["segment", "owner", "standby", "epoch", "state", "ike_sas", "bytes_per_s", "packets_per_s"]
+    );
     assert_eq!(segments["segments"].as_array().unwrap().len(), 256);
 
     let sas = document(&api::Sas { sas: vec![fake::sa()] });

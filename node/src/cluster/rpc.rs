@@ -39,9 +39,11 @@ pub enum Method {
     Crl = 8,
     /// Sends a changed RADIUS session timeout to the SA's owner.
     SessionTimeout = 9,
+    /// Requests a node's traffic per segment (`failover::load`).
+    Load = 10,
 }
 
-const METHOD_SLOTS: usize = 10;
+const METHOD_SLOTS: usize = 11;
 
 /// Sends a request to another node and returns its response.
 pub trait RpcTransport: Send + Sync {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ipsec::types::{ChildSpi, Segment};
+use prost::Message;
 use raft::state::NodeId;
 use raft::{Cluster, Role};
 use tokio::task::JoinSet;
@@ -60,7 +61,7 @@ pub fn bitmap(holds: impl Fn(Segment) -> bool) -> Vec<u8> {
     bits
 }
 
-fn is_bit_set(bits: &[u8], segment: Segment) -> bool {
+pub fn is_bit_set(bits: &[u8], segment: Segment) -> bool {
     bits.get(usize::from(segment.0 / 8)).is_some_and(|octet| octet & (1 << (segment.0 % 8)) != 0)
 }
 
@@ -82,11 +83,22 @@ pub async fn gather_from(
     wanted: &StatsRequest,
     timeout: Duration,
 ) -> BTreeMap<NodeId, NodeStats> {
+    call_all(nodes, rpc, Method::Stats, *wanted, timeout).await
+}
+
+/// Calls `method` on all `nodes` concurrently. Returns the responses that arrive within `timeout`.
+pub async fn call_all<A: Message + Default + 'static>(
+    nodes: impl Iterator<Item = NodeId>,
+    rpc: &Rpc,
+    method: Method,
+    request: impl Message + Copy + 'static,
+    timeout: Duration,
+) -> BTreeMap<NodeId, A> {
     let mut requests = JoinSet::new();
     for node in nodes {
-        let (rpc, wanted) = (rpc.clone(), *wanted);
+        let rpc = rpc.clone();
         requests.spawn(async move {
-            let figures = rpc.call::<NodeStats>(node, Method::Stats, &wanted, timeout).await;
+            let figures = rpc.call::<A>(node, method, &request, timeout).await;
             figures.ok().map(|figures| (node, figures))
         });
     }
@@ -101,7 +113,6 @@ pub async fn gather_from(
 mod tests {
     use super::*;
     use crate::golden;
-    use prost::Message as _;
 
     impl NodeStats {
         pub(crate) fn with_role(role: Role) -> NodeStats {

@@ -42,6 +42,7 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// The number of packet threads.
     pub workers: usize,
+    pub balance_by_load: bool,
 }
 
 /// One side of the gateway.
@@ -162,6 +163,11 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         }
         table.finish();
     }
+    let mut balance_by_load = true;
+    if let Some(mut table) = file.table("balance") {
+        balance_by_load = table.flag("by_load").is_none_or(|flag| flag.value);
+        table.finish();
+    }
     file.finish();
     let (inside, tun) = inside?;
     Some(NodeConfig {
@@ -177,6 +183,7 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         tun,
         timing,
         workers,
+        balance_by_load,
     })
 }
 
@@ -359,6 +366,7 @@ device = "eth1"
         assert_eq!((config.storage_key, config.engine), (None, Engine::Wal));
         assert_eq!(config.tun, "pontoon0");
         assert_eq!(config.timing, Timing::LAN);
+        assert!(config.balance_by_load);
         assert_eq!(config.outside.steering, Steering::Announce);
         assert_eq!(config.outside.addresses, [LinkAddress { ip: "192.0.2.1".parse().unwrap(), prefix: 24 }]);
         assert_eq!(config.inside.addresses, []);
@@ -392,6 +400,9 @@ tun      = "pontoon7"
 
 [timing]
 profile  = "ci"
+
+[balance]
+by_load  = false
 "#;
         let (config, report) = parse(text);
         assert_eq!(found(&report), []);
@@ -400,6 +411,7 @@ profile  = "ci"
         assert_eq!(config.http, None);
         assert_eq!(config.storage_key.as_deref(), Some(Path::new("/etc/pontoon/storage.key")));
         assert_eq!(config.engine, Engine::Sled);
+        assert!(!config.balance_by_load);
         assert_eq!((config.tun.as_str(), config.timing.raft.profile), ("pontoon7", "ci"));
         assert_eq!(config.outside.addresses.len(), 2);
         assert_eq!(

@@ -163,6 +163,8 @@ pub(crate) fn segments() -> api::Segments {
         epoch: 3,
         state: if segment == 7 { api::SegmentState::Unowned } else { api::SegmentState::Owned },
         ike_sas: u64::from(segment == 31),
+        bytes_per_s: (segment != 7).then_some(if segment == 31 { 2_500_000 } else { 0 }),
+        packets_per_s: (segment != 7).then_some(if segment == 31 { 2_000 } else { 0 }),
     };
     api::Segments { segments: (0..=255).map(row).collect() }
 }

@@ -44,6 +44,8 @@ pub struct FailoverConfig {
     pub port: MeshPort,
     pub links: Arc<dyn PeerLinks>,
     pub timing: Timing,
+    /// `balance.by_load` in `node.toml`.
+    pub balance_by_load: bool,
 }
 
 impl fmt::Debug for FailoverConfig {
@@ -85,7 +87,7 @@ pub async fn start(
     config: FailoverConfig,
     stop: &watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let FailoverConfig { port, links, timing } = config;
+    let FailoverConfig { port, links, timing, .. } = config;
     let peer_monitor = ctx.monitor.clone();
     let (cluster, worker, rpc) = (ctx.cluster.clone(), ctx.worker.clone(), ctx.rpc.clone());
     let me = cluster.node();

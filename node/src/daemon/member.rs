@@ -19,7 +19,7 @@ use tokio::sync::{broadcast, watch};
 use crate::cluster::time::ClusterClock;
 use crate::daemon::failover;
 use crate::daemon::failover::FailoverConfig;
-use crate::daemon::tasks::time_sync;
+use crate::daemon::tasks::{balance, time_sync};
 use crate::datapath::owner_sync;
 use crate::error::UserError;
 use crate::failover::monitor::PeerMonitor;
@@ -28,7 +28,7 @@ use crate::failover::placement::LeaderView;
 use crate::observe::Event;
 use crate::runtime::actor;
 use crate::runtime::actor::Mailbox;
-use crate::segment::migration::{Migrator, MoveScheduler};
+use crate::segment::migration::{CountLock, Migrator, MoveScheduler};
 use crate::segment::supervisor::{Mailboxes, Supervisor};
 use crate::segment::{NodeContext, accounting, half_open_sync, supervisor};
 use crate::steering::filter_handle::FilterHandle;
@@ -82,6 +82,8 @@ pub async fn start(
     ctx.observe.emit(Event::Incarnation { node: name.clone(), incarnation: incarnation.0 });
 
     let peer_monitor = ctx.monitor.clone();
+    let counts = CountLock::default();
+    balance::start(&ctx, mailboxes.clone(), counts.clone(), failover_config.balance_by_load, &stop);
     failover::start(&ctx, incarnation, failover_config, &stop)
         .await
         .map_err(|error| UserError::failed("cannot send datagrams to the other nodes").why(error))?;
@@ -104,7 +106,7 @@ pub async fn start(
     actor::spawn_critical(
         "placement",
         stop.clone(),
-        run_placement(cluster.clone(), moves, peer_monitor, clock),
+        run_placement(cluster.clone(), moves, counts, peer_monitor, clock),
     );
     let (rpc, observe) = (ctx.rpc.clone(), ctx.observe.clone());
     let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
@@ -168,7 +170,13 @@ async fn retry_proposal<T, F: Future<Output = Result<T, ProposeError>>>(
 }
 
 /// Runs the leader's periodic work: placing segments and rotating the cookie secret.
-async fn run_placement(cluster: Cluster, moves: Migrator, peer_monitor: PeerMonitor, clock: ClusterClock) {
+async fn run_placement(
+    cluster: Cluster,
+    moves: Migrator,
+    counts: CountLock,
+    peer_monitor: PeerMonitor,
+    clock: ClusterClock,
+) {
     let mut scheduler = MoveScheduler::new(moves);
     let (mut applied, mut changes) = (cluster.applied(), peer_monitor.subscribe());
     let mut ticker = tokio::time::interval(PLACEMENT_INTERVAL);
@@ -188,6 +196,7 @@ async fn run_placement(cluster: Cluster, moves: Migrator, peer_monitor: PeerMoni
         if cluster.status().role != Role::Leader || peer_monitor.is_isolated() {
             continue;
         }
+        let count_lock = counts.try_lock();
         let state = cluster.state();
         if state.cluster().is_none() {
             continue;
@@ -199,7 +208,8 @@ async fn run_placement(cluster: Cluster, moves: Migrator, peer_monitor: PeerMoni
         for assign in plan.orphans {
             propose(&cluster, Command::Assign(assign)).await;
         }
-        scheduler.start(plan.moves);
+        scheduler.start(plan.moves, count_lock.is_ok());
+        drop(count_lock);
         for set in plan.standbys {
             propose(&cluster, Command::SetStandby(set)).await;
         }

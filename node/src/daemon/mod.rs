@@ -295,8 +295,12 @@ impl Daemon {
             // The socket was taken by an earlier membership.
             None => open_port(&self.config).map_err(|error| error.user_error())?,
         };
-        let failover_config =
-            FailoverConfig { port, links: Arc::new(self.links.clone()), timing: self.config.timing };
+        let failover_config = FailoverConfig {
+            port,
+            links: Arc::new(self.links.clone()),
+            timing: self.config.timing,
+            balance_by_load: self.config.balance_by_load,
+        };
         member::start(
             ctx,
             self.member_info(),

@@ -10,6 +10,7 @@ use ipsec::esp::DropReason;
 use ipsec::wire;
 
 use super::relay::RelayDrop;
+use super::traffic::SegmentTraffic;
 use crate::io;
 use crate::observe::{Direction, Metrics};
 
@@ -38,6 +39,8 @@ pub struct Counters {
     pub handed_off: AtomicU64,
     /// Relayed or handed-off packets dropped because the worker's queue was full. Incremented by the producer.
     pub relay_lost: Arc<AtomicU64>,
+    /// Written directly by the worker, through `LocalCounters::traffic`.
+    pub(super) traffic: Arc<SegmentTraffic>,
     esp: [AtomicU64; ESP],
     wire: [AtomicU64; WIRE],
     io: [AtomicU64; IO],
@@ -58,6 +61,7 @@ impl Default for Counters {
             relayed: AtomicU64::new(0),
             handed_off: AtomicU64::new(0),
             relay_lost: Arc::default(),
+            traffic: Arc::default(),
             relay: [const { AtomicU64::new(0) }; RELAY],
             esp: [const { AtomicU64::new(0) }; ESP],
             wire: [const { AtomicU64::new(0) }; WIRE],
@@ -82,6 +86,7 @@ pub(super) struct LocalCounters {
     pub relay: [u64; RELAY],
     /// ESP drops that the table does not count itself.
     pub drops: ipsec::esp::Drops,
+    pub traffic: Arc<SegmentTraffic>,
 }
 
 impl LocalCounters {

@@ -104,9 +104,11 @@ fn open<C: Clock>(
         return;
     }
     let stats = &mut core.stats;
+    let mut unopened = arrivals.iter();
     core.table.open(now, origin, arena, arrivals, &mut |arena, inner| {
         stats.packets_in += 1;
         stats.octets_in += inner.len() as u64;
+        stats.traffic.count_opened(arena, &inner, &mut unopened);
         coalescer.push(arena, inner);
     });
     if coalescer.is_empty() {

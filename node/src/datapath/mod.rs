@@ -21,6 +21,7 @@
 //! | `message` | the commands and reports on the two queues |
 //! | `handle` | the control side's handle |
 //! | `counters` | statistics that other threads can read |
+//! | `traffic` | packets and bytes per segment |
 //! | `worker` | the event loop |
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `relay` | passing packets to the node and worker that serve their segment |
@@ -43,6 +44,7 @@ mod outbound;
 pub mod owner_sync;
 mod ports;
 pub mod relay;
+pub mod traffic;
 pub mod traps;
 mod waiting;
 mod worker;

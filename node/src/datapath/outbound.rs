@@ -240,6 +240,7 @@ impl<C: Clock> FlowSender<'_, C> {
         self.port.batch.commit(self.route, len);
         self.stats.packets_out += 1;
         self.stats.octets_out += packet.len() as u64;
+        self.stats.traffic.count(sealer.child().spi_in().segment(), packet.len());
         Ok(())
     }
 

@@ -29,6 +29,7 @@ mod early;
 mod floods;
 mod moves;
 mod relay;
+mod traffic;
 mod traps;
 mod workers;
 

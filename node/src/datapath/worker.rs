@@ -136,7 +136,7 @@ impl<C: Clock> EventLoop<C> {
                 ports,
                 waiting: WaitQueues::default(),
                 traps: Traps::default(),
-                stats: LocalCounters::default(),
+                stats: LocalCounters { traffic: counters.traffic.clone(), ..LocalCounters::default() },
                 replies: IcmpReplies::default(),
                 relay,
                 held: HeldPackets::default(),

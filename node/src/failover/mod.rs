@@ -6,13 +6,15 @@
 //! ```
 //!
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
-//! sequence numbers the previous one had received.
+//! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
 
+pub mod balance;
 pub mod detector;
 pub mod election;
 pub mod fencing;
 pub mod heartbeat;
 pub mod liveness;
+pub mod load;
 pub mod monitor;
 pub mod placement;
 pub mod replay_checkpoint;

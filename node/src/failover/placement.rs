@@ -11,6 +11,7 @@
 //! `plan` is a pure function of the replicated state and the leader's view of node liveness. It spreads the 256
 //! segments evenly with as few moves as possible, so planning again on its result yields no moves and placement does
 //! not flap. Each owner's standbys are also spread evenly, so that its failure adds equal load to the other nodes.
+//! Traffic is not an input: `balance` evens it out without changing the counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +56,10 @@ impl Plan {
     pub fn is_empty(&self) -> bool {
         *self == Plan::default()
     }
+
+    pub fn changes_owners(&self) -> bool {
+        !(self.orphans.is_empty() && self.takeovers.is_empty() && self.moves.is_empty())
+    }
 }
 
 /// Computes the changes that `state` requires. The plan is empty if none are needed or no node can serve.
@@ -76,6 +81,18 @@ pub fn plan(state: &State, view: LeaderView<'_>, at: Millis) -> Plan {
     }
 }
 
+/// Returns the nodes that may receive a segment by an optional move: live, caught-up voters that are neither draining
+/// nor cut off.
+pub fn targets(state: &State, view: LeaderView<'_>) -> BTreeSet<NodeId> {
+    let mut ready = Nodes::of(state, view).ready;
+    ready.retain(|node| state.members().get(*node).is_some_and(wants_segments));
+    ready
+}
+
+fn wants_segments(member: &Member) -> bool {
+    member.draining == Draining::No && !member.cut_off
+}
+
 /// The nodes, classified by their eligibility for segments.
 struct Nodes {
     /// Nodes that are running and not silent. A non-voter may still own segments from when it was a voter.
@@ -91,7 +108,7 @@ impl Nodes {
         let is_alive = |member: &&Member| member.incarnation.0 != 0 && !view.liveness.is_silent(member.id);
         let alive: Vec<&Member> = state.members().iter().filter(is_alive).collect();
         let voters = || alive.iter().filter(|member| view.voters.contains(&member.id));
-        let wanted = voters().filter(|member| member.draining == Draining::No && !member.cut_off);
+        let wanted = voters().filter(|member| wants_segments(member));
         let mut eligible: BTreeSet<NodeId> = wanted.map(|member| member.id).collect();
         if eligible.is_empty() {
             eligible = voters().map(|member| member.id).collect();
@@ -210,10 +227,14 @@ impl Planner {
     /// remainder.
     fn rebalance(&mut self, nodes: &Nodes) {
         let quota = self.quotas();
-        // Segments placed by an administrator move last; segments with a planned target are skipped.
+        // Segments placed by an administrator move last. The others move in the order of their assignment, which
+        // keeps those that `balance` has just placed. Segments with a planned target are skipped.
         let mut order: Vec<usize> =
             (0..self.entries.len()).filter(|&at| self.entries[at].to.is_none()).collect();
-        order.sort_by_key(|&at| (self.entries[at].grant.cause == Cause::Moved, self.entries[at].segment));
+        order.sort_by_key(|&at| {
+            let SegmentPlan { segment, grant, .. } = self.entries[at];
+            (grant.cause == Cause::Moved, grant.since, segment)
+        });
         for at in order {
             let Some(owner) = self.entries[at].owner else { continue };
             if self.load.get(&owner).is_none_or(|load| *load <= quota[&owner]) {

@@ -33,6 +33,16 @@ pub enum Event {
         commit_ms: f64,
         resume_ms: f64,
     },
+    /// The leader moved `segment` off an overloaded node, in exchange for the lighter segment `returned`. The
+    /// percentages are the loads of the two nodes before that, relative to the mean.
+    Exchanged {
+        segment: u8,
+        from: String,
+        to: String,
+        returned: u8,
+        from_percent: u64,
+        to_percent: u64,
+    },
     /// An IKE SA is established. If the peer initiated it, the IKE_AUTH response may now be sent.
     IkeUp {
         spi_i: Spi,
@@ -221,6 +231,7 @@ impl Event {
     pub fn kind(&self) -> &'static str {
         match self {
             Event::Handover { .. } => "handover",
+            Event::Exchanged { .. } => "balance",
             Event::IkeUp { .. }
             | Event::IkeStartFailed { .. }
             | Event::IkeRekeyed { .. }
@@ -250,6 +261,7 @@ impl Event {
     pub fn what(&self) -> &'static str {
         match self {
             Event::Handover { .. } => "moved",
+            Event::Exchanged { .. } => "exchanged",
             Event::IkeUp { .. } => "up",
             Event::IkeStartFailed { .. } => "start-failed",
             Event::IkeRekeyed { .. } => "rekeyed",
@@ -289,6 +301,14 @@ impl Event {
                 ("detect_ms", json!(detect_ms)),
                 ("commit_ms", json!(commit_ms)),
                 ("resume_ms", json!(resume_ms)),
+            ],
+            Event::Exchanged { segment, from, to, returned, from_percent, to_percent } => vec![
+                ("segment", json!(segment)),
+                ("from", json!(from)),
+                ("to", json!(to)),
+                ("returned", json!(returned)),
+                ("from_percent", json!(from_percent)),
+                ("to_percent", json!(to_percent)),
             ],
             Event::IkeUp { spi_i, spi_r, connection, peer_id, peer_address, suite, initiator, index } => {
                 vec![

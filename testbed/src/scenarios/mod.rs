@@ -33,6 +33,7 @@ mod http_limits;
 mod init_flood;
 mod initiator;
 mod join_refusals;
+mod load_balance;
 pub(crate) mod many_tunnels;
 mod membership;
 mod mobike;
@@ -118,6 +119,7 @@ pub fn all() -> Vec<Scenario> {
         nat_rebinding::LIST,
         quorum_loss::LIST,
         drain::LIST,
+        load_balance::LIST,
         deleted_sas::LIST,
         external_steering::LIST,
         join_refusals::LIST,

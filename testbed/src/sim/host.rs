@@ -278,7 +278,7 @@ impl Host {
             lobby: self.lobby.clone(),
             rpc: rpc.clone(),
             worker: handle,
-            wires: FailoverConfig { port, links: Arc::new(links.clone()), timing },
+            wires: FailoverConfig { port, links: Arc::new(links.clone()), timing, balance_by_load: true },
             stop: stop.subscribe(),
             progress: progress.clone(),
         };

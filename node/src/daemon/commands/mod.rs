@@ -36,6 +36,7 @@ use crate::control::radius_restrictions::Support;
 use crate::control::{Backend, Call, ConfigSource, ControlResult, Ready};
 use crate::daemon::Daemon;
 use crate::error::UserError;
+use crate::failover::load::ClusterLoad;
 use crate::observe::{Event, Events, rfc3339};
 use crate::segment::{Message, migration};
 
@@ -81,7 +82,10 @@ impl Backend for Daemon {
     }
 
     async fn segments(&self) -> ControlResult<api::Segments> {
-        Ok(api::Segments { segments: self.overview(StatsRequest::default()).await?.segments() })
+        let cluster = self.member()?;
+        let load = ClusterLoad::gather(&cluster, &self.rpc);
+        let (overview, load) = tokio::join!(self.overview(StatsRequest::default()), load);
+        Ok(api::Segments { segments: overview?.segments(&load) })
     }
 
     async fn sas(&self, peer: Option<String>) -> ControlResult<api::Sas> {

@@ -18,6 +18,7 @@ use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::config::active::CurrentGateway;
 use crate::control::radius_restrictions::Support;
+use crate::failover::load::ClusterLoad;
 use crate::observe::ike_events::words;
 
 /// A snapshot of all inputs to one status document.
@@ -178,9 +179,10 @@ impl Overview {
         }
     }
 
-    pub fn segments(&self) -> Vec<api::SegmentRow> {
+    pub fn segments(&self, load: &ClusterLoad) -> Vec<api::SegmentRow> {
         let row = |segment: Segment| {
             let grant = self.state.segment(segment);
+            let rate = grant.owner.and_then(|owner| load.report(owner.node)).map(|_| load.rate(segment));
             api::SegmentRow {
                 segment: segment.0,
                 owner: self.owner(&grant),
@@ -188,6 +190,8 @@ impl Overview {
                 epoch: grant.epoch.0,
                 state: self.segment_state(&grant, segment),
                 ike_sas: self.state.sas().count([segment]).ike,
+                bytes_per_s: rate.map(|rate| rate.octets),
+                packets_per_s: rate.map(|rate| rate.packets),
             }
         };
         Segment::all().map(row).collect()

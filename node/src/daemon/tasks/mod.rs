@@ -1,5 +1,6 @@
 //! The daemon's background tasks. Each receives the handles that it uses.
 
+pub mod balance;
 pub mod carrier;
 pub mod config_monitor;
 pub mod filter_sync;

@@ -12,6 +12,8 @@ use raft::state::{
 use super::*;
 use crate::failover::liveness::{MemberStatus, PeerState};
 
+mod balancing;
+
 /// A cluster state to which the test applies commands directly.
 struct TestCluster {
     state: State,

@@ -35,7 +35,7 @@ mod state;
 mod target;
 pub mod wire;
 
-pub use scheduler::MoveScheduler;
+pub use scheduler::{CountLock, MoveScheduler};
 pub use state::{MigratedSegment, MigrationStore};
 
 use std::sync::Arc;

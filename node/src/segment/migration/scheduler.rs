@@ -4,9 +4,11 @@
 //! outdated plan is never continued.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use raft::state::NodeId;
+use raft::state::{Cause, NodeId};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -15,6 +17,10 @@ use crate::failover::placement::SegmentMove;
 
 /// Delay before retrying an owner whose move failed, since the cause may persist.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Held by the leader during an exchange of two segments (`failover::balance`). The segment counts are uneven between
+/// its two moves, so a plan computed without this lock must not be used to even them out.
+pub type CountLock = Arc<Mutex<()>>;
 
 #[derive(Debug)]
 pub struct MoveScheduler {
@@ -29,12 +35,13 @@ impl MoveScheduler {
         MoveScheduler { migrator, running: JoinSet::new(), busy: BTreeMap::new() }
     }
 
-    /// Starts one batch for each owner that is not busy.
-    pub fn start(&mut self, shifts: Vec<SegmentMove>) {
+    /// Starts one batch for each owner that is not busy. Skips moves that only even out counts, unless the plan was
+    /// computed under the `CountLock`.
+    pub fn start(&mut self, shifts: Vec<SegmentMove>, has_count_lock: bool) {
         let now = Instant::now();
         self.busy.retain(|_, until| until.is_none_or(|until| until > now));
         for shift in shifts {
-            if self.busy.contains_key(&shift.from) {
+            if self.busy.contains_key(&shift.from) || (shift.cause == Cause::Rebalanced && !has_count_lock) {
                 continue;
             }
             self.busy.insert(shift.from, None);

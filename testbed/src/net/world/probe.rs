@@ -60,6 +60,12 @@ impl ProbeCounts {
 impl EchoProbe {
     /// Starts sending from the inner address `from` to the server, one datagram per `interval`.
     pub fn start(client: &Netns, from: IpAddr, interval: Duration) -> Result<EchoProbe> {
+        EchoProbe::with_len(client, from, interval, size_of::<u64>())
+    }
+
+    /// Like `start`, but pads each datagram's 8-byte number to a payload of `len` bytes.
+    pub fn with_len(client: &Netns, from: IpAddr, interval: Duration, len: usize) -> Result<EchoProbe> {
+        let mut payload = vec![0; len];
         let socket = Arc::new(bound(client, SocketAddr::new(from, 0))?);
         let (replies, sent) = (Arc::new(Mutex::new(Replies::default())), Arc::new(AtomicU64::new(0)));
         let pausing = Arc::new(AtomicBool::new(false));
@@ -68,8 +74,9 @@ impl EchoProbe {
         let _sender = Loop::start(client, move || {
             if !paused.load(Ordering::Relaxed) {
                 let number = number.fetch_add(1, Ordering::Relaxed);
+                payload[..8].copy_from_slice(&number.to_be_bytes());
                 // A failed send counts as a loss.
-                let _ = sending.send_to(&number.to_be_bytes(), (SERVER, echo::PORT));
+                let _ = sending.send_to(&payload, (SERVER, echo::PORT));
             }
             next = (next + interval).max(Instant::now());
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
