@@ -11,11 +11,18 @@ use sha2::{Sha256, Sha384, Sha512};
 
 use super::stack::{CbcIv, Mac, Nonce, Tag, TagMismatch};
 use super::{AES_BLOCK_LEN, Cipher, Integ};
+use crate::Secret;
 
 const KEY_CHECKED: &str = "the length of the key was checked";
 const WITHIN_LIMIT: &str = "a packet is far shorter than the limit of its cipher";
 
-pub(super) enum Aead {
+/// Holds only the key, and expands it for each message: an expanded AES key takes a kilobyte, and an IKE SA has two.
+pub(super) struct Aead {
+    cipher: Cipher,
+    key: Secret,
+}
+
+enum Expanded {
     Aes128(Aes128Gcm),
     Aes256(Aes256Gcm),
     ChaCha20(ChaCha20Poly1305),
@@ -23,11 +30,16 @@ pub(super) enum Aead {
 
 impl Aead {
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Aead {
-        match cipher {
-            Cipher::AesGcm128 => Aead::Aes128(Aes128Gcm::new_from_slice(key).expect(KEY_CHECKED)),
-            Cipher::AesGcm256 => Aead::Aes256(Aes256Gcm::new_from_slice(key).expect(KEY_CHECKED)),
+        Aead { cipher, key: Secret::from_slice(key) }
+    }
+
+    fn expand(&self) -> Expanded {
+        let key = self.key.as_bytes();
+        match self.cipher {
+            Cipher::AesGcm128 => Expanded::Aes128(Aes128Gcm::new_from_slice(key).expect(KEY_CHECKED)),
+            Cipher::AesGcm256 => Expanded::Aes256(Aes256Gcm::new_from_slice(key).expect(KEY_CHECKED)),
             Cipher::ChaCha20Poly1305 => {
-                Aead::ChaCha20(ChaCha20Poly1305::new_from_slice(key).expect(KEY_CHECKED))
+                Expanded::ChaCha20(ChaCha20Poly1305::new_from_slice(key).expect(KEY_CHECKED))
             }
             Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
         }
@@ -35,10 +47,10 @@ impl Aead {
 
     pub(super) fn seal(&self, nonce: Nonce, aad: &[u8], in_out: &mut [u8]) -> Tag {
         let nonce = &nonce.into();
-        match self {
-            Aead::Aes128(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
-            Aead::Aes256(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
-            Aead::ChaCha20(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
+        match self.expand() {
+            Expanded::Aes128(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
+            Expanded::Aes256(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
+            Expanded::ChaCha20(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
         }
         .expect(WITHIN_LIMIT)
         .into()
@@ -52,10 +64,10 @@ impl Aead {
         tag: &Tag,
     ) -> Result<(), TagMismatch> {
         let (nonce, tag) = (&nonce.into(), &(*tag).into());
-        match self {
-            Aead::Aes128(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
-            Aead::Aes256(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
-            Aead::ChaCha20(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
+        match self.expand() {
+            Expanded::Aes128(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
+            Expanded::Aes256(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
+            Expanded::ChaCha20(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
         }
         .map_err(|_| TagMismatch)
     }

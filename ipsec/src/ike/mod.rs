@@ -21,7 +21,7 @@
 //! | protected messages | `exchange` (window, dispatch), `fragments` (encryption, reassembly) |
 //! | negotiation | `negotiate`, `ke_retry`, `nat` |
 //! | keys and authentication | `keys`, `authentication`, `ppk` |
-//! | local state | `sa`, `timer`, `handover` (half-open SAs for the next owner) |
+//! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `terminate`, `unadmitted` |
 //! | reporting | `event` |
 
@@ -48,6 +48,7 @@ mod rekey_child;
 mod rekey_ike;
 mod responder;
 mod sa;
+mod sa_table;
 mod terminate;
 mod timeout;
 mod timer;
@@ -59,7 +60,6 @@ pub use initiator::StartTrigger;
 pub use negotiate::fits_one_offer;
 pub use responder::cookie::CookieSecrets;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -77,6 +77,7 @@ use initiator::Starts;
 use recovery::Recovery;
 use responder::half_open::{HalfOpenTable, VerifiedAuth};
 use sa::Sa;
+use sa_table::SaTable;
 use unadmitted::Unadmitted;
 
 /// Returns the segment of an IKE message from its cleartext header: the top byte of our SPI or, for an initial request,
@@ -194,7 +195,7 @@ pub struct Endpoint {
     guard: Guard,
     half_open: HalfOpenTable,
     starts: Starts,
-    sas: BTreeMap<Spi, Sa>,
+    sas: SaTable,
     fragments: Fragments,
     unadmitted: Unadmitted,
     recovery: Recovery,
@@ -210,7 +211,7 @@ impl Endpoint {
             guard,
             half_open: HalfOpenTable::default(),
             starts: Starts::default(),
-            sas: BTreeMap::new(),
+            sas: SaTable::default(),
             fragments: Fragments::default(),
             unadmitted: Unadmitted::default(),
             recovery: Recovery::default(),
@@ -337,26 +338,20 @@ impl Endpoint {
         if let Some(action) = action.or_else(|| self.recover(ctx)) {
             return Some(action);
         }
-        let due: Vec<Spi> = self
-            .sas
-            .iter()
-            .filter(|(_, sa)| !sa.busy && sa.next_timeout() <= ctx.now)
-            .map(|(&spi, _)| spi)
-            .collect();
-        due.into_iter().find_map(|spi| self.sa_timeout(spi, ctx))
+        self.sas.due(ctx.now).into_iter().find_map(|spi| self.sa_timeout(spi, ctx))
     }
 
     /// Returns when `timeout` must be called next.
     pub fn next_timeout(&self) -> Option<Millis> {
-        let sas = self.sas.values().filter(|sa| !sa.busy).map(Sa::next_timeout);
-        let others = [
+        let deadlines = [
+            self.sas.next_deadline(),
             self.half_open.next_expiry(),
             self.fragments.next_expiry(),
             self.starts.next(),
             self.unadmitted.next(),
             self.next_recovery(),
         ];
-        sas.chain(others.into_iter().flatten()).min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// Queues a command, which runs as soon as the SA is not busy and has no request outstanding. Returns false if

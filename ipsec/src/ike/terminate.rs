@@ -17,19 +17,17 @@ impl Endpoint {
     /// more.
     //= RV-5
     pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
-        let mut ended = 0;
-        for (spi, sa) in self.sas.iter_mut().filter(|(_, sa)| sa.timers.close.is_none()) {
-            let Some(why) = ctx.view.record(*spi).and_then(|record| certificate_failure(&record, ctx)) else {
-                continue;
-            };
-            sa.timers.close(why);
-            sa.wake();
-            ended += 1;
-            if ended == TERMINATE_BATCH_MAX {
-                return true;
+        let open = self.sas.iter().filter(|(_, sa)| sa.timers.close.is_none());
+        let failures =
+            open.filter_map(|(spi, _)| Some((spi, certificate_failure(&*ctx.view.record(spi)?, ctx)?)));
+        let failures: Vec<_> = failures.take(TERMINATE_BATCH_MAX).collect();
+        for (spi, why) in &failures {
+            if let Some(sa) = self.sas.get_mut(spi) {
+                sa.timers.close(*why);
+                sa.wake();
             }
         }
-        false
+        failures.len() == TERMINATE_BATCH_MAX
     }
 
     /// Removes the Child SAs of a terminated or expired IKE SA whose Delete is blocked by an outstanding request.

@@ -31,7 +31,8 @@ pub(super) struct Timers {
     pub session: Option<Millis>,
     /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
     pub follow_up: Option<Millis>,
-    pub children: BTreeMap<ChildSpi, Lifetime>,
+    /// Boxed, because a tree node has room for eleven values and most IKE SAs have one Child SA.
+    pub children: BTreeMap<ChildSpi, Box<Lifetime>>,
     /// Pending commands, in order.
     pub commands: Vec<SaCommand>,
     pub close: Option<CloseReason>,
@@ -121,10 +122,12 @@ impl Timers {
         }
         self.children.retain(|&spi, _| record.child(spi).is_some());
         for child in &record.children {
-            let lifetime =
-                self.children.entry(child.spi_in).or_insert_with(|| child_lifetime(record, child, ctx));
+            let lifetime = self
+                .children
+                .entry(child.spi_in)
+                .or_insert_with(|| Box::new(child_lifetime(record, child, ctx)));
             if child.phase != ChildPhase::Live {
-                *lifetime = Lifetime { leftover: lifetime.leftover, ..Lifetime::default() };
+                **lifetime = Lifetime { leftover: lifetime.leftover, ..Lifetime::default() };
                 lifetime.leftover.get_or_insert(ctx.now.after(match child.phase {
                     ChildPhase::Closing { .. } => 0,
                     _ => limits::LEFTOVER_MS,
@@ -221,7 +224,7 @@ impl Timers {
         }
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms));
-        let children = self.children.values().filter_map(Lifetime::next);
+        let children = self.children.values().filter_map(|lifetime| lifetime.next());
         let others = [self.ike.next(), self.session, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
