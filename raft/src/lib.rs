@@ -27,7 +27,7 @@
 extern crate self as raft;
 
 mod adapter;
-mod blocking;
+pub mod blocking;
 pub mod cluster;
 pub mod continuity;
 #[cfg(any(test, fuzzing))]

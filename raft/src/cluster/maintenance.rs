@@ -19,9 +19,10 @@ use crate::cluster::{Cluster, Inner, WeakCluster};
 use crate::store::credentials;
 use crate::store::seal::Superseded;
 
-/// Returns the number of entries after the last snapshot that trigger the next one.
-fn snapshot_threshold() -> u64 {
-    if ipsec::tiny::is_on() { 200 } else { 10_000 }
+/// Returns the number of entries after the last snapshot that trigger the next one, in a state with `sas` IKE SAs. It
+/// grows with the state, so that the cost of snapshots per entry does not.
+fn snapshot_threshold(sas: usize) -> u64 {
+    if ipsec::tiny::is_on() { 200 } else { (sas as u64 / 2).max(10_000) }
 }
 
 /// The interval between checks for a due snapshot.
@@ -50,7 +51,7 @@ pub async fn take_snapshots(inner: Weak<Inner>) {
         let Some(inner) = inner.upgrade() else { return };
         let status = inner.raft.status();
         let behind = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-        if behind >= snapshot_threshold()
+        if behind >= snapshot_threshold(inner.published.state().sas().len())
             && status.applied == status.committed
             && let Err(error) = inner.raft.snapshot().await
         {

@@ -15,7 +15,7 @@
 use ipsec::limits::{first_block, largest_block};
 use ipsec::mutants::Mutant;
 use ipsec::record::{self, Block, ChildRecord, Guard, IkeRecord};
-use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
+use ipsec::types::{ChildSpi, Epoch, EspSeq, Spi};
 
 use super::limits::RESERVE_MAX;
 use super::outcome::{Refusal, Reserved};
@@ -67,24 +67,22 @@ pub(super) fn reserve(sas: &mut Sas, reserve: &Reserve) -> Result<Reserved, Refu
     Ok(reserved)
 }
 
-/// Grants a new block to every Child SA of the segment at the start of an epoch, discarding the rest of the old one. An
+/// Grants a new block to every Child SA of the record at the start of an epoch, discarding the rest of the old one. An
 /// exhausted Child SA gets an empty block and sends nothing until it is rekeyed. With `replay = "strict"`, every number
 /// that the previous epoch could have accepted counts as received.
-pub(super) fn renew(sas: &mut Sas, segment: Segment, epoch: Epoch) {
-    sas.with_records(segment, |record: &mut IkeRecord| {
-        for child in &mut record.children {
-            let old_ceiling = child.claimed.map(|claimed| claimed.ceiling);
-            child.claim_for_new_epoch();
-            let floor = child.claimed.map(|claimed| claimed.floor);
-            assert!(floor >= old_ceiling, "no two epochs accept the same inbound number");
-            if Mutant::OldBlock.is_injected() {
-                child.block.epoch = epoch;
-            } else if grant(child, epoch, first_block()).is_none() {
-                child.block = Block { epoch, first: EspSeq(child.granted.0 + 1), last: child.granted };
-            }
-            assert_eq!(child.block.epoch, epoch, "no Child SA remains in an older epoch");
+pub(super) fn renew(record: &mut IkeRecord, epoch: Epoch) {
+    for child in &mut record.children {
+        let old_ceiling = child.claimed.map(|claimed| claimed.ceiling);
+        child.claim_for_new_epoch();
+        let floor = child.claimed.map(|claimed| claimed.floor);
+        assert!(floor >= old_ceiling, "no two epochs accept the same inbound number");
+        if Mutant::OldBlock.is_injected() {
+            child.block.epoch = epoch;
+        } else if grant(child, epoch, first_block()).is_none() {
+            child.block = Block { epoch, first: EspSeq(child.granted.0 + 1), last: child.granted };
         }
-    });
+        assert_eq!(child.block.epoch, epoch, "no Child SA remains in an older epoch");
+    }
 }
 
 /// Grants a block and checks the result. Returns `None` and changes nothing if no sequence number is left.

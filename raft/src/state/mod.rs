@@ -9,6 +9,8 @@
 //!   tombstones  recently deleted IKE SAs             stale     SAs that predate the last discontinuity
 //! ```
 //!
+//! `index` and `stored` hold derived data of `sas` and `pools`, which is not part of a snapshot.
+//!
 //! `State` is a persistent data structure: clones are cheap and independent, so readers can hold one while the next
 //! command is applied. `apply` depends only on the state, the index and the command, never on a clock, randomness or
 //! memory layout. Nodes with the same applied index therefore have the same `digest` (I10).
@@ -21,6 +23,7 @@ mod codec;
 mod command;
 mod config;
 mod cookies;
+mod index;
 pub mod limits;
 mod members;
 mod outcome;
@@ -29,6 +32,7 @@ mod sas;
 mod segments;
 mod snapshot;
 mod stale;
+mod stored;
 mod tokens;
 mod tombstones;
 mod version;
@@ -149,7 +153,7 @@ impl State {
                 let assigned = self.segments.assign(assign, &self.members)?;
                 deposed.iter().for_each(|&node| self.members.mark_deposed(node, self.applied));
                 for &(segment, epoch) in &assigned {
-                    blocks::renew(&mut self.sas, segment, epoch);
+                    self.sas.renew(segment, epoch);
                 }
                 let mut touched: Vec<Touched> =
                     assigned.iter().map(|&(segment, _)| Touched::Segment(segment)).collect();

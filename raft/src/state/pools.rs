@@ -10,13 +10,14 @@
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::{Identity, Network};
 use ipsec::record::Refusal;
 use ipsec::types::{Segment, Spi};
 
+use super::index::Index;
 use super::limits::RELEASED_MAX;
 use super::members::ensure;
 
@@ -36,10 +37,17 @@ pub enum LeaseStatus {
     Released(u64),
 }
 
+#[derive(Debug)]
+pub(super) struct StoredLease {
+    pub lease: Lease,
+    /// The lease's contribution to the state digest.
+    pub hash: OnceLock<[u8; 32]>,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Leases {
-    table: OrdMap<IpAddr, Arc<Lease>>,
-    by_peer: OrdSet<(Identity, IpAddr)>,
+    table: OrdMap<IpAddr, Arc<StoredLease>>,
+    by_peer: Index<IpAddr>,
     /// Oldest first.
     released: OrdSet<(u64, IpAddr)>,
     /// Held addresses per aligned block, by the block's first address. Derived from `table`; not part of a snapshot.
@@ -57,7 +65,7 @@ const PEER_LEASES_MAX: usize = 64;
 
 impl Leases {
     pub fn get(&self, address: IpAddr) -> Option<&Lease> {
-        self.table.get(&address).map(Arc::as_ref)
+        self.table.get(&address).map(|stored| &stored.lease)
     }
 
     pub fn holder(&self, address: IpAddr) -> Option<Spi> {
@@ -66,6 +74,10 @@ impl Leases {
 
     /// Returns the leases in address order, IPv4 first.
     pub fn iter(&self) -> impl Iterator<Item = &Lease> {
+        self.stored().map(|stored| &stored.lease)
+    }
+
+    pub(super) fn stored(&self) -> impl Iterator<Item = &StoredLease> {
         self.table.values().map(Arc::as_ref)
     }
 
@@ -86,7 +98,7 @@ impl Leases {
         let (range, mask) = (Range::usable(network), u128::from(BLOCK_MASK));
         let addresses = |first: u128, last: u128| range.address(first)..=range.address(last);
         let walk = |first: u128, last: u128| {
-            self.table.range(addresses(first, last)).filter(|(_, lease)| lease.holder().is_some()).count()
+            self.table.range(addresses(first, last)).filter(|(_, it)| it.lease.holder().is_some()).count()
         };
         let (head_end, tail_start) = (range.first | mask, range.last & !mask);
         if tail_start.saturating_sub(head_end) <= 1 {
@@ -100,9 +112,9 @@ impl Leases {
 
     /// Returns the current and released leases of `peer`.
     pub fn of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Lease> {
-        let first = (peer.clone(), IpAddr::from([0; 4]));
-        let last = (peer.clone(), IpAddr::from([u8::MAX; 16]));
-        self.by_peer.range(first..=last).filter_map(|(_, address)| self.get(*address))
+        let all = IpAddr::from([0; 4])..=IpAddr::from([u8::MAX; 16]);
+        let candidates = self.by_peer.candidates(peer, all).filter_map(|address| self.get(address));
+        candidates.filter(move |lease| lease.peer == *peer)
     }
 
     /// Returns the current lease of `peer` in `network`, or else its most recently released one.
@@ -186,15 +198,14 @@ impl Leases {
     /// Leases `address` to `spi`. Fails if the address is held.
     pub(super) fn take(&mut self, address: IpAddr, spi: Spi, peer: &Identity) -> Result<(), Refusal> {
         if let Some(before) = self.table.get(&address).cloned() {
-            match before.status {
+            match before.lease.status {
                 LeaseStatus::Held(_) => return Err(Refusal::AddressTaken),
                 LeaseStatus::Released(index) => {
                     let listed = self.released.remove(&(index, address));
                     assert!(listed.is_some(), "a released address is listed");
                 }
             }
-            let listed = self.by_peer.remove(&(before.peer.clone(), address));
-            assert!(listed.is_some(), "each lease is listed under its peer");
+            self.by_peer.update(address, Some(&before.lease.peer), None);
         }
         self.insert(Lease { address, peer: peer.clone(), status: LeaseStatus::Held(spi) });
         Ok(())
@@ -202,9 +213,9 @@ impl Leases {
 
     /// Releases the lease of `spi` on `address` at log index `index`. The address stays remembered for its peer.
     pub(super) fn release(&mut self, address: IpAddr, spi: Spi, index: u64) {
-        let lease = self.table.get_mut(&address).expect("an SA's address has a lease");
+        let lease = self.get(address).expect("an SA's address has a lease");
         assert_eq!(lease.status, LeaseStatus::Held(spi), "only the holder releases a lease");
-        Arc::make_mut(lease).status = LeaseStatus::Released(index);
+        self.store(Lease { status: LeaseStatus::Released(index), ..lease.clone() });
         self.released.insert((index, address));
         let block = block_of(address);
         match self.held_per_block.get_mut(&block).expect("a held address is counted") {
@@ -219,18 +230,22 @@ impl Leases {
     fn forget_oldest(&mut self) {
         let Some(oldest) = self.released.get_min().copied() else { return };
         self.released.remove(&oldest);
-        let lease = self.table.remove(&oldest.1).expect("a listed address has a lease");
-        self.by_peer.remove(&(lease.peer.clone(), oldest.1));
+        let stored = self.table.remove(&oldest.1).expect("a listed address has a lease");
+        self.by_peer.update(oldest.1, Some(&stored.lease.peer), None);
     }
 
     fn insert(&mut self, lease: Lease) {
-        self.by_peer.insert((lease.peer.clone(), lease.address));
+        self.by_peer.update(lease.address, None, Some(&lease.peer));
         if let LeaseStatus::Released(index) = lease.status {
             self.released.insert((index, lease.address));
         } else {
             *self.held_per_block.entry(block_of(lease.address)).or_default() += 1;
         }
-        self.table.insert(lease.address, Arc::new(lease));
+        self.store(lease);
+    }
+
+    fn store(&mut self, lease: Lease) {
+        self.table.insert(lease.address, Arc::new(StoredLease { lease, hash: OnceLock::new() }));
     }
 
     /// Restores a lease from a snapshot.
@@ -244,12 +259,10 @@ impl Leases {
         ensure(self.by_peer.len() == self.table.len(), "a peer index that differs from the leases")?;
         ensure(self.released.len() <= RELEASED_MAX, "too many released addresses")?;
         let mut released = 0;
-        for (&address, lease) in &self.table {
+        for (&address, stored) in &self.table {
+            let lease = &stored.lease;
             ensure(lease.address == address, "a lease stored under the wrong address")?;
-            ensure(
-                self.by_peer.contains(&(lease.peer.clone(), address)),
-                "a lease missing from the peer index",
-            )?;
+            ensure(self.by_peer.contains(&lease.peer, address), "a lease missing from the peer index")?;
             if let LeaseStatus::Released(index) = lease.status {
                 released += 1;
                 ensure(index <= applied, "a lease released above the applied index")?;

@@ -4,28 +4,40 @@
 //! span records before it stores the result.
 //!
 //! Invariants: a record is stored under its own SPI; an inbound Child SA SPI belongs to one record and lies in that
-//! record's segment; the Child SA and peer indices match the records exactly; every write increases the revision;
+//! record's segment; the indices match the records exactly; every write increases the revision;
 //! `granted` and inbound claims never decrease; a record's inner addresses match the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
 use ipsec::record::{Change, ChildRecord, Claimed, IkeRecord, Refusal, Step};
-use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
+use ipsec::types::{ChildSpi, Epoch, EspSeq, Revision, Segment, Spi};
 
+use super::index::Index;
 use super::limits::LEASES_PER_SA_MAX;
 use super::members::ensure;
 use super::pools::Leases;
+use super::stored::StoredRecord;
+
+const ALL_SPIS: RangeInclusive<Spi> = Spi(0)..=Spi(u64::MAX);
 
 #[derive(Clone, Debug, Default)]
 pub struct Sas {
-    records: OrdMap<Spi, Arc<IkeRecord>>,
+    records: OrdMap<Spi, Arc<StoredRecord>>,
     /// The IKE SA of each inbound Child SA SPI.
     children: OrdMap<ChildSpi, Spi>,
-    by_peer: OrdSet<(Identity, Spi)>,
+    by_peer: Index<Spi>,
+    by_connection: Index<Spi>,
+    by_peer_address: Index<Spi>,
+    /// The records for which `is_indexed` is false.
+    unindexed: OrdSet<Spi>,
+    /// The log index at which each segment last lost a Child SA, and at which the table was read from a snapshot.
+    removed_at: OrdMap<Segment, u64>,
+    pub(super) restored_at: u64,
     /// Derived from `records`, so that metrics need not walk them. Not part of a snapshot.
     counts: OrdMap<Segment, SaCount>,
 }
@@ -42,27 +54,62 @@ type Writes = BTreeMap<Spi, Option<IkeRecord>>;
 
 impl Sas {
     pub fn get(&self, spi: Spi) -> Option<&Arc<IkeRecord>> {
-        self.records.get(&spi)
+        self.records.get(&spi).map(|stored| stored.get())
     }
 
     /// Returns the records in SPI order, which groups them by segment.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        self.records.values()
+        self.stored().map(StoredRecord::get)
+    }
+
+    pub(super) fn stored(&self) -> impl Iterator<Item = &StoredRecord> {
+        self.records.values().map(Arc::as_ref)
     }
 
     pub fn of_segment(&self, segment: Segment) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        let first = Spi(u64::from(segment.0) << 56);
-        let last = Spi(first.0 | (u64::MAX >> 8));
-        self.records.range(first..=last).map(|(_, record)| record)
+        self.records.range(spis_of(segment)).map(|(_, stored)| stored.get())
+    }
+
+    /// Returns the SPIs of a segment's records from `first` on, in order, without reading the records.
+    pub fn spis_from(&self, segment: Segment, first: Spi) -> impl Iterator<Item = Spi> {
+        let (start, end) = spis_of(segment).into_inner();
+        self.records.range(first.max(start)..).map(|(&spi, _)| spi).take_while(move |spi| *spi <= end)
     }
 
     pub fn of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        let (first, last) = ((peer.clone(), Spi(0)), (peer.clone(), Spi(u64::MAX)));
-        self.by_peer.range(first..=last).filter_map(|(_, spi)| self.get(*spi))
+        let candidates = self.by_peer.candidates(peer, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| record.peer_id == *peer)
+    }
+
+    pub fn of_connection(&self, name: &str) -> impl Iterator<Item = &Arc<IkeRecord>> {
+        let candidates = self.by_connection.candidates(name, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| record.connection == name)
+    }
+
+    /// Returns the records whose ESP packets go to the outer address `peer`.
+    pub fn of_peer_address(&self, peer: IpAddr) -> impl Iterator<Item = &Arc<IkeRecord>> {
+        let candidates = self.by_peer_address.candidates(&peer, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| record.path.peer.ip() == peer)
+    }
+
+    /// Returns the records of a segment that have packets for which neither `ike_of` nor a lease finds them: those with
+    /// remote networks, and those that have requested a Child SA.
+    pub fn unindexed(&self, segment: Segment) -> impl Iterator<Item = Spi> {
+        self.unindexed.range(spis_of(segment)).copied()
+    }
+
+    /// Returns the IKE SA of an inbound Child SA SPI, without reading the record.
+    pub fn ike_of(&self, spi_in: ChildSpi) -> Option<Spi> {
+        self.children.get(&spi_in).copied()
+    }
+
+    /// Returns a value that changes whenever the segment loses a Child SA. It may differ between nodes.
+    pub fn last_removal(&self, segment: Segment) -> u64 {
+        self.removed_at.get(&segment).copied().unwrap_or(self.restored_at)
     }
 
     pub fn find_child(&self, spi_in: ChildSpi) -> Option<(&Arc<IkeRecord>, &ChildRecord)> {
-        let record = self.get(*self.children.get(&spi_in)?)?;
+        let record = self.get(self.ike_of(spi_in)?)?;
         record.child(spi_in).map(|child| (record, child))
     }
 
@@ -108,11 +155,11 @@ impl Sas {
         change: &Change,
     ) -> Result<Vec<Spi>, Refusal> {
         change.steps.iter().try_for_each(|step| self.check_step(change, step))?;
-        let writes = change.apply(&|spi| self.records.get(&spi).cloned())?;
+        let writes = change.apply(&|spi| self.get(spi).cloned())?;
         check_child_spis(&writes)?;
         self.move_leases(leases, index, &writes)?;
         let written = writes.keys().copied().collect();
-        self.write(writes);
+        self.write(index, writes);
         Ok(written)
     }
 
@@ -163,16 +210,16 @@ impl Sas {
         wanted.iter().try_for_each(|(&address, record)| leases.take(address, record.spi, &record.peer_id))
     }
 
-    fn write(&mut self, writes: Writes) {
+    fn write(&mut self, index: u64, writes: Writes) {
         let mut granted: BTreeMap<ChildSpi, EspSeq> = BTreeMap::new();
         let mut claims: BTreeMap<ChildSpi, Claimed> = BTreeMap::new();
         let mut revisions: BTreeMap<Spi, Revision> = BTreeMap::new();
-        for &spi in writes.keys() {
-            let Some(old) = self.records.remove(&spi) else { continue };
+        for (&spi, new) in &writes {
+            let old = self.get(spi).cloned();
+            self.update_indices(spi, old.as_deref(), new.as_ref());
+            let Some(old) = old else { continue };
             revisions.insert(spi, old.revision);
             self.count_removed(&old);
-            let listed = self.by_peer.remove(&(old.peer_id.clone(), spi));
-            assert!(listed.is_some(), "each record is listed under its peer");
             for child in &old.children {
                 let holder = self.children.remove(&child.spi_in);
                 assert_eq!(holder, Some(spi), "each Child SA is indexed");
@@ -181,7 +228,10 @@ impl Sas {
             }
         }
         for (spi, record) in writes {
-            let Some(record) = record else { continue };
+            let Some(record) = record else {
+                self.records.remove(&spi);
+                continue;
+            };
             assert_eq!(record.spi, spi, "a record is stored under its own SPI");
             assert!(
                 revisions.get(&spi).is_none_or(|&old| old < record.revision),
@@ -197,9 +247,22 @@ impl Sas {
                 let holder = self.children.insert(child.spi_in, spi);
                 assert_eq!(holder, None, "an inbound SPI belongs to one record");
             }
-            self.by_peer.insert((record.peer_id.clone(), spi));
             self.count_added(&record);
-            self.records.insert(spi, Arc::new(record));
+            self.records.insert(spi, StoredRecord::new(record));
+        }
+        for removed in granted.keys().filter(|child| !self.children.contains_key(*child)) {
+            self.removed_at.insert(removed.segment(), index);
+        }
+    }
+
+    fn update_indices(&mut self, spi: Spi, old: Option<&IkeRecord>, new: Option<&IkeRecord>) {
+        self.by_peer.update(spi, old.map(|it| &it.peer_id), new.map(|it| &it.peer_id));
+        self.by_connection.update(spi, old.map(|it| &it.connection), new.map(|it| &it.connection));
+        self.by_peer_address.update(spi, old.map(|it| it.path.peer.ip()), new.map(|it| it.path.peer.ip()));
+        match (old.is_none_or(is_indexed), new.is_none_or(is_indexed)) {
+            (true, false) => drop(self.unindexed.insert(spi)),
+            (false, true) => drop(self.unindexed.remove(&spi)),
+            (true, true) | (false, false) => {}
         }
     }
 
@@ -214,16 +277,19 @@ impl Sas {
         if self.children.get(&spi_in) != Some(&ike) {
             return None;
         }
-        let record = Arc::make_mut(self.records.get_mut(&ike).expect("the indexed record exists"));
+        let mut record = IkeRecord::clone(self.get(ike).expect("the indexed record exists"));
         let child = record.children.iter_mut().find(|child| child.spi_in == spi_in);
-        Some(change(child.expect("the indexed Child SA exists")))
+        let result = change(child.expect("the indexed Child SA exists"));
+        self.records.insert(ike, StoredRecord::new(record));
+        Some(result)
     }
 
-    /// Like `with_child`, for all records of a segment.
-    pub(super) fn with_records(&mut self, segment: Segment, mut change: impl FnMut(&mut IkeRecord)) {
-        let spis: Vec<Spi> = self.of_segment(segment).map(|record| record.spi).collect();
+    /// Starts a new epoch for all records of a segment; see `blocks::renew`.
+    pub(super) fn renew(&mut self, segment: Segment, epoch: Epoch) {
+        let spis: Vec<Spi> = self.spis_from(segment, Spi(0)).collect();
         for spi in spis {
-            change(Arc::make_mut(self.records.get_mut(&spi).expect("the record was just listed")));
+            let stored = self.records.get_mut(&spi).expect("the record was just listed");
+            *stored = StoredRecord::renewed(stored.clone(), epoch);
         }
     }
 
@@ -233,21 +299,23 @@ impl Sas {
         for child in &record.children {
             ensure(self.children.insert(child.spi_in, spi).is_none(), "a duplicate inbound SPI")?;
         }
-        self.by_peer.insert((record.peer_id.clone(), spi));
+        self.update_indices(spi, None, Some(&record));
         self.count_added(&record);
-        ensure(self.records.insert(spi, Arc::new(record)).is_none(), "a duplicate IKE SPI")
+        ensure(self.records.insert(spi, StoredRecord::new(record)).is_none(), "a duplicate IKE SPI")
     }
 
     pub(super) fn check(&self, leases: &Leases) -> Result<(), &'static str> {
         let mut children = 0;
         let mut held = 0;
-        for (&spi, record) in &self.records {
+        for (&spi, stored) in &self.records {
+            let record = stored.get();
             ensure(record.spi == spi && !spi.is_zero(), "a record stored under the wrong SPI")?;
             ensure(record.revision > Revision(0), "a record without a revision")?;
-            ensure(
-                self.by_peer.contains(&(record.peer_id.clone(), spi)),
-                "a record missing from the peer index",
-            )?;
+            let listed = self.by_peer.contains(&record.peer_id, spi)
+                && self.by_connection.contains(&record.connection, spi)
+                && self.by_peer_address.contains(&record.path.peer.ip(), spi)
+                && self.unindexed.contains(&spi) != is_indexed(record);
+            ensure(listed, "a record missing from an index")?;
             for child in &record.children {
                 ensure(self.children.get(&child.spi_in) == Some(&spi), "a Child SA missing from the index")?;
                 ensure(child.spi_in.segment() == spi.segment(), "a Child SA in the wrong segment")?;
@@ -262,13 +330,29 @@ impl Sas {
             children += record.children.len();
             held += record.inner_addresses.len();
         }
-        ensure(self.by_peer.len() == self.records.len(), "a peer index entry without a record")?;
+        let lengths = [&self.by_peer, &self.by_connection, &self.by_peer_address].map(Index::len);
+        ensure(lengths == [self.records.len(); 3], "an index entry without a record")?;
         ensure(self.children.len() == children, "an index entry without a Child SA")?;
         let counted = self.count(self.counts.keys().copied());
         let actual = SaCount { ike: self.records.len() as u64, children: children as u64 };
         ensure(counted == actual, "SA counts that differ from the records")?;
         ensure(leases.held_len() == held, "a lease without a holder")
     }
+}
+
+fn spis_of(segment: Segment) -> RangeInclusive<Spi> {
+    let first = u64::from(segment.0) << 56;
+    Spi(first)..=Spi(first | (u64::MAX >> 8))
+}
+
+/// Returns whether every packet of the record leads to it: an outer one by `find_child`, an inner one by the lease of
+/// its destination.
+fn is_indexed(record: &IkeRecord) -> bool {
+    let mut remote = record.children.iter().flat_map(|child| &child.remote_ts);
+    record.requested_child().is_none()
+        && remote.all(|selector| {
+            selector.start == selector.end && record.inner_addresses.contains(&selector.start)
+        })
 }
 
 /// Checks that no Child SA SPI occurs twice in `writes`. That suffices: new SPIs were free, and moved ones come from

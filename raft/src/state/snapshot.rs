@@ -49,10 +49,18 @@ pub enum SnapshotError {
 
 impl State {
     /// Returns a digest that is equal on all nodes with the same applied index (I10). It excludes the applied index, so
-    /// no-op commands do not change it. Reads the whole state, which takes milliseconds per thousand SAs.
+    /// no-op commands do not change it. Encodes only the SAs and leases that have changed since the last call, but
+    /// visits all of them.
     pub fn digest(&self) -> [u8; 32] {
-        let mut digest = Digest::default();
-        self.body().for_each(|(record, _)| digest.add(&record));
+        let mut digest = Digest(Vec::with_capacity(32 * (self.sas.len() + self.leases.held_len())));
+        self.before_sas().for_each(|record| digest.add(&record));
+        for stored in self.sas.stored() {
+            digest.0.extend_from_slice(stored.hash.get_or_init(|| sha256(&[&encode_sa(stored.get())])));
+        }
+        for stored in self.leases.stored() {
+            digest.0.extend_from_slice(stored.hash.get_or_init(|| sha256(&[&encode_lease(&stored.lease)])));
+        }
+        self.after_leases().for_each(|record| digest.add(&record));
         digest.finish()
     }
 
@@ -115,19 +123,26 @@ impl State {
 
     /// Returns the records that the digest covers, each with the IKE SA that it encodes, if any.
     fn body(&self) -> impl Iterator<Item = (Vec<u8>, Option<&IkeRecord>)> {
+        let plain = |record: Vec<u8>| (record, None);
+        let sas = self.sas.iter().map(|it| (encode_sa(it), Some(&**it)));
+        let rest = self.leases.iter().map(encode_lease).chain(self.after_leases());
+        self.before_sas().map(plain).chain(sas).chain(rest.map(plain))
+    }
+
+    fn before_sas(&self) -> impl Iterator<Item = Vec<u8>> {
         let cluster = self.cluster.iter().map(|it| pb::Kind::Cluster(it.into()));
         let members = self.members.iter().map(|it| pb::Kind::Member(it.into()));
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
-        let sas = self.sas.iter().map(|it| (encode_record(pb::Kind::Ike(it.encode())), Some(&**it)));
-        let leases = self.leases.iter().map(|it| pb::Kind::Lease(it.into()));
+        cluster.chain(members).chain(segments).map(encode_record)
+    }
+
+    fn after_leases(&self) -> impl Iterator<Item = Vec<u8>> {
         let history = self.configurations.history().map(|it| pb::Kind::Configuration((&**it).into()));
         let cookies = std::iter::once_with(|| pb::Kind::Cookies((&self.cookies).into()));
         let tombstones = self.tombstones.iter().filter(|_| !Mutant::LostDelete.is_injected());
         let tombstones = tombstones.map(|it| pb::Kind::Tombstone(it.into()));
         let tokens = self.tokens.iter().map(|it| pb::Kind::Token(it.into()));
-        let plain = |kind| (encode_record(kind), None);
-        let rest = leases.chain(history).chain(cookies).chain(tombstones).chain(tokens);
-        cluster.chain(members).chain(segments).map(plain).chain(sas).chain(rest.map(plain))
+        history.chain(cookies).chain(tombstones).chain(tokens).map(encode_record)
     }
 }
 
@@ -166,6 +181,7 @@ impl SnapshotDecoder {
         match (self.position, message.kind.ok_or(DecodeError::Unknown)?) {
             (Position::Start, pb::Kind::Header(header)) => {
                 self.state.applied = header.applied;
+                self.state.sas.restored_at = header.applied;
                 self.position = Position::Body;
             }
             (Position::Body, pb::Kind::End(end)) => {
@@ -215,7 +231,10 @@ impl SnapshotDecoder {
                 let (segment, grant) = it.try_into()?;
                 state.segments.restore(segment, grant)
             }
-            pb::Kind::Ike(it) => state.sas.restore(IkeRecord::decode(&it).map_err(DecodeError::from)?),
+            pb::Kind::Ike(it) => {
+                // Unlike the decoded record, its clone has no spare capacity in any list.
+                state.sas.restore(IkeRecord::decode(&it).map_err(DecodeError::from)?.clone())
+            }
             pb::Kind::Lease(it) => state.leases.restore(it.try_into()?),
             pb::Kind::Configuration(it) => state.configurations.restore(it.into()),
             pb::Kind::Cookies(it) => {
@@ -240,6 +259,14 @@ impl Digest {
     fn finish(self) -> [u8; 32] {
         sha256(&[&self.0])
     }
+}
+
+fn encode_sa(record: &IkeRecord) -> Vec<u8> {
+    encode_record(pb::Kind::Ike(record.encode()))
+}
+
+fn encode_lease(lease: &Lease) -> Vec<u8> {
+    encode_record(pb::Kind::Lease(lease.into()))
 }
 
 fn encode_record(kind: pb::Kind) -> Vec<u8> {

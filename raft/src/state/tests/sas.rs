@@ -211,3 +211,44 @@ fn supersede_closes_older_sa() {
         assert_eq!(old, (!silently).then_some(closing));
     }
 }
+
+#[test]
+fn indices_follow_the_records() {
+    let mut world = World::new();
+    // The Child SAs of both select 10.99.0.5.
+    world.establish(ALICE, child_spi(SEG, 1), "alice", &["10.99.0.5"]);
+    world.establish(BOB, child_spi(SEG, 2), "bob", &["10.99.0.6"]);
+    let sas = world.state.sas().clone();
+    let record = sas.get(BOB).expect("established");
+    assert_eq!(sas.unindexed(SEG).collect::<Vec<_>>(), [BOB]);
+    assert_eq!([&record.connection, "other"].map(|name| sas.of_connection(name).count()), [2, 0]);
+    assert_eq!([record.path.peer.ip(), ip("::1")].map(|ip| sas.of_peer_address(ip).count()), [2, 0]);
+    assert_eq!(sas.spis_from(SEG, BOB).collect::<Vec<_>>(), [BOB]);
+    assert_eq!(sas.spis_from(Segment(SEG.0 - 1), Spi(0)).count(), 0);
+
+    world.apply_ok(world.sa(BOB, vec![Step::Remove { why: CloseReason::PeerDeleted }]));
+    let after = world.state.sas();
+    assert_eq!((after.unindexed(SEG).count(), after.of_connection(&record.connection).count()), (0, 1));
+    assert_ne!(after.last_removal(SEG), sas.last_removal(SEG));
+    assert_eq!(after.last_removal(Segment(8)), sas.last_removal(Segment(8)));
+}
+
+/// `World` reads all records after each command; `unread` does not.
+#[test]
+fn renewed_blocks_do_not_depend_on_when_records_are_read() {
+    let mut world = alice_and_bob();
+    let (mut unread, before) = (world.state.clone(), world.state.clone());
+    let block = |state: &State| state.record(ALICE).expect("established").children[0].block;
+    for epoch in 1..4 {
+        let command = assign(vec![(SEG, Epoch(epoch))], A, RUN_A);
+        world.apply_ok(command.clone());
+        unread.apply(world.index, &command);
+    }
+    assert!(unread.snapshot().eq(world.state.snapshot()));
+    assert_eq!((block(&before).epoch, block(&unread).epoch), (Epoch(1), Epoch(4)));
+    assert_eq!(block(&unread).first.0, block(&before).last.0 + 2 * ipsec::limits::first_block() + 1);
+    let mut snapshot = Vec::new();
+    unread.encode_snapshot(&mut snapshot).expect("a vector takes any write");
+    let decoded = State::decode_snapshot(&mut &snapshot[..]).expect("the snapshot is valid");
+    assert_eq!(decoded.digest(), world.state.digest(), "cached hashes equal new ones");
+}
