@@ -163,7 +163,7 @@ fn migrated_part(part: Part) {
 /// Parses the replay checkpoint file, which has no checksum.
 pub fn marks(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let _ = text.lines().filter_map(replay_checkpoint::parse).count();
+    let _ = text.lines().filter_map(replay_checkpoint::file::parse).count();
 }
 
 #[cfg(test)]

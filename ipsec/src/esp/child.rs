@@ -5,8 +5,8 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{AcqRel, Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use crypto::cipher::{OpenKey, Protection, SealKey};
 
@@ -34,7 +34,12 @@ pub struct ChildStats {
     pub edge: AtomicU64,
     /// When the last valid packet arrived, in milliseconds on the caller's clock; 0 if never.
     pub last_inbound_ms: AtomicU64,
+    /// Set while the Child SA is in a list of `AdvancedEdges`.
+    listed: AtomicBool,
 }
+
+/// The Child SAs whose `edge` has advanced since `ChildStats::take_edge` was last called, each listed once.
+pub type AdvancedEdges = Vec<(ChildSpi, Arc<ChildStats>)>;
 
 /// The state of a Child SA that a planned migration transfers (CL-13): the exact replay window and the counters.
 /// Outbound sequence numbers are not included, because the new epoch gets its own block.
@@ -88,6 +93,13 @@ pub(super) struct RetainedWindow {
 }
 
 impl ChildStats {
+    /// Returns the edge of a Child SA from a list of `AdvancedEdges`. Its next advance lists it again.
+    pub fn take_edge(&self) -> EspSeq {
+        // Both sides swap, so that an advance that finds the flag set is visible to the load below.
+        self.listed.swap(false, AcqRel);
+        EspSeq(self.edge.load(Relaxed))
+    }
+
     /// Resumes the counters of the previous owner.
     pub fn resume(&self, migrated: &MigratedChild, now: Millis) {
         self.packets_in.store(migrated.packets_in, Relaxed);
@@ -112,8 +124,6 @@ impl Child {
             Replay::After(edge) => Window::after(*edge, suite.esn),
             Replay::Exact(state) => Window::import(state, suite.esn).ok_or(TableError::Invalid)?,
         };
-        // Publish the edge now, so that the next owner learns it even if no further packet arrives.
-        install.stats.edge.fetch_max(window.edge().0, Relaxed);
         let mut child = Child {
             ike: install.ike,
             spi_in: record.spi_in,
@@ -187,6 +197,15 @@ impl Child {
     /// Returns the size of the largest inner packet that fits the path.
     pub fn inner_mtu(&self) -> usize {
         self.inner_mtu
+    }
+
+    /// Publishes the window's edge after it has advanced. The list keeps its capacity, so this allocates only when more
+    /// Child SAs are active than ever before.
+    pub(super) fn publish_edge(&self, advanced: &mut AdvancedEdges) {
+        self.stats.edge.store(self.window.edge().0, Relaxed);
+        if !self.stats.listed.swap(true, AcqRel) {
+            advanced.push((self.spi_in, self.stats.clone()));
+        }
     }
 
     /// Applies the claim committed for the served epoch.

@@ -113,6 +113,9 @@ impl Table {
         // The packet is now authenticated.
         check_claim(child, seq, now, &mut self.events)?;
         let advances = child.window.update(seq);
+        if advances {
+            child.publish_edge(&mut self.advanced);
+        }
         child.octets_in += len as u64;
         record_inbound(child, now, &mut self.events, advances.then_some((origin, arrival.peer)));
         child.check_limits(child.octets_in, seq.0, &mut self.events);
@@ -170,7 +173,6 @@ fn record_inbound(
     let stats = &child.stats;
     stats.packets_in.store(stats.packets_in.load(Relaxed) + 1, Relaxed);
     stats.octets_in.store(child.octets_in, Relaxed);
-    stats.edge.store(child.window.edge().0, Relaxed);
     stats.last_inbound_ms.store(now.0, Relaxed);
     let (ike, spi_in) = (child.ike, child.spi_in);
     if !child.confirmed {

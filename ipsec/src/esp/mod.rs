@@ -47,7 +47,7 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
-pub use child::{Child, ChildStats, MigratedChild};
+pub use child::{AdvancedEdges, Child, ChildStats, MigratedChild};
 pub use drops::{DropReason, Drops};
 pub use flow::Flow;
 pub use inbound::{Arrival, Origin};

@@ -12,7 +12,7 @@
 //! Make before break (RFC 7296, 2.8): a peer-initiated Child SA is used for sending once the peer has sent on it, or
 //! once the SA that it replaces is gone. Among the usable Child SAs that select a packet, the newest is chosen.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crypto::cipher::SealKey;
 use crypto::rng::Rng;
 
-use super::child::{Child, ChildStats, MigratedChild, RetainedWindow};
+use super::child::{AdvancedEdges, Child, ChildStats, MigratedChild, RetainedWindow};
 use super::claim::Claim;
 use super::hash::NumberHasher;
 use super::lifetime::{Age, Limits};
@@ -118,13 +118,16 @@ pub struct Table {
     reached: [Option<Epoch>; Segment::COUNT],
     pub(super) by_spi: HashMap<u32, ChildIndex, NumberHasher>,
     pub(super) children: Vec<Option<Box<Child>>>,
+    /// The Child SAs by IKE SA, and thereby by segment.
+    by_ike: BTreeSet<(Segment, Spi, ChildSpi)>,
     free: Vec<ChildIndex>,
     routes: Routes<ChildIndex>,
     removed: HashMap<u8, VecDeque<ChildSpi>>,
     /// The replay windows of released segments. They let a restarted actor resume with exact windows.
-    retained: HashMap<ChildSpi, RetainedWindow>,
+    retained: BTreeMap<ChildSpi, Box<RetainedWindow>>,
     pub(super) drops: Drops,
     pub(super) events: Vec<Event>,
+    pub(super) advanced: AdvancedEdges,
     installs: u64,
 }
 
@@ -141,12 +144,14 @@ impl Table {
             reached: [None; Segment::COUNT],
             by_spi: HashMap::default(),
             children: Vec::new(),
+            by_ike: BTreeSet::new(),
             free: Vec::new(),
             routes: Routes::default(),
             removed: HashMap::new(),
-            retained: HashMap::new(),
+            retained: BTreeMap::new(),
             drops: Drops::default(),
             events: Vec::with_capacity(EVENTS_MAX),
+            advanced: Vec::new(),
             installs: 0,
         }
     }
@@ -163,7 +168,8 @@ impl Table {
         }
         (self.served[at], self.reached[at]) = (Some(epoch), Some(epoch));
         self.removed.remove(&segment.0);
-        for child in self.children.iter_mut().flatten().filter(|child| child.spi_in.segment() == segment) {
+        for spi in self.of_segment(segment) {
+            let Some(child) = self.child_mut(spi) else { continue };
             child.numbers.revoke();
             child.claim = child.claim.take().map(|_| Claim::new());
             child.seal = None;
@@ -174,18 +180,12 @@ impl Table {
     /// Stops serving a segment and removes its Child SAs and keys. Their replay windows are retained.
     pub fn unserve(&mut self, segment: Segment) {
         self.served[usize::from(segment.0)] = None;
-        self.retained.retain(|spi, _| spi.segment() != segment);
-        let gone: Vec<ChildSpi> = self
-            .children
-            .iter()
-            .flatten()
-            .map(|child| child.spi_in)
-            .filter(|spi| spi.segment() == segment)
-            .collect();
-        for spi in gone {
+        let first = u32::from(segment.0) << 24;
+        self.retained.extract_if(ChildSpi(first)..=ChildSpi(first | 0x00ff_ffff), |_, _| true).for_each(drop);
+        for spi in self.of_segment(segment) {
             let Ok(child) = self.take(spi) else { continue };
             if self.retained.len() < RETAINED_WINDOWS_MAX {
-                self.retained.insert(spi, RetainedWindow::of(*child));
+                self.retained.insert(spi, Box::new(RetainedWindow::of(*child)));
             }
         }
     }
@@ -194,7 +194,7 @@ impl Table {
     /// exactly. The epoch ends on this node even if the migration fails.
     //= CL-13
     pub fn close(&mut self, segment: Segment, now: Millis) -> Vec<MigratedChild> {
-        let own = self.children.iter().flatten().filter(|child| child.spi_in.segment() == segment);
+        let own = self.of_segment(segment).into_iter().filter_map(|spi| self.find(spi));
         let migrated = own.map(|child| child.export(now)).collect();
         self.unserve(segment);
         migrated
@@ -268,7 +268,8 @@ impl Table {
 
     /// Applies the changed path of an IKE SA's record to all its Child SAs.
     pub fn set_ike_path(&mut self, ike: Spi, path: Path) {
-        for child in self.children.iter_mut().flatten().filter(|child| child.ike == ike) {
+        for spi in self.listed(ike.segment(), ike, ike) {
+            let Some(child) = self.child_mut(spi) else { continue };
             child.installed.path = path;
             child.set_path(path);
         }
@@ -290,7 +291,8 @@ impl Table {
 
     /// Sets the path MTU of an IKE SA's Child SAs, in bytes.
     pub fn set_path_mtu(&mut self, ike: Spi, path_mtu: usize) {
-        for child in self.children.iter_mut().flatten().filter(|child| child.ike == ike) {
+        for spi in self.listed(ike.segment(), ike, ike) {
+            let Some(child) = self.child_mut(spi) else { continue };
             child.installed.path_mtu = path_mtu;
             child.set_path(child.path);
         }
@@ -322,6 +324,11 @@ impl Table {
 
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()
+    }
+
+    /// Returns the Child SAs whose replay window has advanced, for the caller to empty.
+    pub fn advanced_edges(&mut self) -> &mut AdvancedEdges {
+        &mut self.advanced
     }
 
     /// Drains the events raised since the last call.
@@ -363,12 +370,23 @@ impl Table {
         confirmed && child.is_live()
     }
 
+    fn of_segment(&self, segment: Segment) -> Vec<ChildSpi> {
+        self.listed(segment, Spi(0), Spi(u64::MAX))
+    }
+
+    /// Returns the Child SAs of `segment` whose IKE SAs are in `first..=last`.
+    fn listed(&self, segment: Segment, first: Spi, last: Spi) -> Vec<ChildSpi> {
+        let range = (segment, first, ChildSpi(0))..=(segment, last, ChildSpi(u32::MAX));
+        self.by_ike.range(range).map(|&(_, _, child)| child).collect()
+    }
+
     fn take(&mut self, spi_in: ChildSpi) -> Result<Box<Child>, TableError> {
         let index = self.by_spi.remove(&spi_in.0).ok_or(TableError::Unknown)?;
         let child = self.children[index.0 as usize].take().ok_or(TableError::Unknown)?;
         for selector in &child.installed.child.remote_ts {
             self.routes.remove(selector, index);
         }
+        self.by_ike.remove(&(spi_in.segment(), child.ike, spi_in));
         self.free.push(index);
         let removed = self.removed.entry(spi_in.segment().0).or_default();
         if removed.len() == REMOVED_PER_SEGMENT {
@@ -384,6 +402,12 @@ impl Table {
         if let Some(retained) = self.retained.remove(&child.spi_in) {
             retained.restore_into(&mut child);
         }
+        child.installed.replay = Replay::Fresh;
+        // Publish an inherited edge, so that the next owner learns it even if no further packet arrives.
+        if child.edge() > EspSeq(0) {
+            child.publish_edge(&mut self.advanced);
+        }
+        self.by_ike.insert((child.spi_in.segment(), child.ike, child.spi_in));
         let index = self.free.pop().unwrap_or(ChildIndex(self.children.len() as u32));
         if index.0 as usize == self.children.len() {
             self.children.push(None);
@@ -406,6 +430,8 @@ impl Table {
                 self.routes.insert(selector, index);
             }
         }
+        self.by_ike.remove(&(child.spi_in.segment(), child.ike, child.spi_in));
+        self.by_ike.insert((child.spi_in.segment(), install.ike, child.spi_in));
         child.ike = install.ike;
         child.selectors = Selectors::new(&install.child.local_ts, &install.child.remote_ts);
         child.limits = Limits::new(&install.child.suite, install.rekey_octets);

@@ -114,7 +114,7 @@ pub async fn start(
     actor::spawn_critical(
         "checkpoint-writer",
         stop.clone(),
-        ctx.checkpoints.clone().run_writer(cluster.clone(), ctx.worker.clone()),
+        ctx.checkpoints.clone().run_writer(ctx.worker.clone()),
     );
     // Last: this marks the node as started.
     actor::spawn_critical("membership", stop.clone(), cluster.follow_members());

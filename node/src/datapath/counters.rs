@@ -22,6 +22,7 @@ const RELAY: usize = RelayDrop::ALL.len();
 /// The counters of one worker.
 #[derive(Debug)]
 pub struct Counters {
+    pub(super) edges: super::child_stats::EdgeList,
     pub packets_in: AtomicU64,
     /// Bytes of inner packets.
     pub octets_in: AtomicU64,
@@ -50,6 +51,7 @@ pub struct Counters {
 impl Default for Counters {
     fn default() -> Self {
         Counters {
+            edges: Default::default(),
             packets_in: AtomicU64::new(0),
             octets_in: AtomicU64::new(0),
             packets_out: AtomicU64::new(0),

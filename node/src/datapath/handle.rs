@@ -1,15 +1,15 @@
 //! The control side's handle to the datapath workers.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use ipsec::esp::ChildStats;
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use tokio::sync::{mpsc, oneshot};
 
+use super::child_stats::{ChildStatsMap, SegmentStats};
 use super::counters::Counters;
 use super::directory::Directory;
 use super::message::{WorkerCommand, WorkerReport};
@@ -58,7 +58,7 @@ pub struct WeakDatapathHandle(Weak<HandleState>);
 #[derive(Debug)]
 struct HandleState {
     workers: Vec<WorkerChannel>,
-    stats: Mutex<HashMap<ChildSpi, Arc<ChildStats>>>,
+    stats: ChildStatsMap,
     inlet: Inlet,
     directory: Directory,
     /// Whether every node receives every packet on either side.
@@ -128,7 +128,7 @@ pub fn prepare(workers: Vec<Worker>) -> std::io::Result<(DatapathHandle, Reports
         unspawned.push(UnspawnedWorker { event_loop, poller, woken: channel.woken.clone() });
     }
     let shared =
-        HandleState { workers: channels, stats: Mutex::default(), inlet, directory, shared_mac, lease };
+        HandleState { workers: channels, stats: ChildStatsMap::default(), inlet, directory, shared_mac, lease };
     Ok((DatapathHandle(Arc::new(shared)), reports, unspawned))
 }
 
@@ -159,7 +159,7 @@ impl DatapathHandle {
             // The segment's inner packets may be in any worker's TUN queue.
             self.call_each(WorkerCommand::CatchUp).await?;
         }
-        self.forget_stats(&commands);
+        self.0.stats.forget(&commands);
         let channel = &self.0.workers[worker_of(segment, self.0.workers.len())];
         channel.commands.as_ref().ok_or(Stopped)?.send(commands).await.map_err(|_| Stopped)?;
         channel.wake();
@@ -168,7 +168,7 @@ impl DatapathHandle {
 
     /// Like `send`, but does not wait. Returns false, and sends nothing, if the queue is full.
     pub fn try_send(&self, segment: Segment, commands: Vec<WorkerCommand>) -> bool {
-        self.forget_stats(&commands);
+        self.0.stats.forget(&commands);
         let channel = &self.0.workers[worker_of(segment, self.0.workers.len())];
         let taken = channel.commands.as_ref().is_some_and(|queue| queue.try_send(commands).is_ok());
         channel.wake();
@@ -196,19 +196,23 @@ impl DatapathHandle {
 
     /// Returns a Child SA's counters for its `Install` command, creating them if necessary.
     pub fn stats(&self, child: ChildSpi) -> Arc<ChildStats> {
-        self.lock_stats().entry(child).or_default().clone()
+        self.segment_stats(child.segment()).get_or_create(child)
+    }
+
+    /// Returns the counters of a segment's Child SAs.
+    pub fn segment_stats(&self, segment: Segment) -> Arc<SegmentStats> {
+        self.0.stats.segment(segment)
     }
 
     /// Returns the counters of an installed Child SA.
     pub fn known_stats(&self, child: ChildSpi) -> Option<Arc<ChildStats>> {
-        self.lock_stats().get(&child).cloned()
+        self.segment_stats(child.segment()).get(child)
     }
 
-    /// Calls `visit` with the right edge of each Child SA's anti-replay window.
-    pub fn edges(&self, mut visit: impl FnMut(ChildSpi, EspSeq)) {
-        for (&child, stats) in self.lock_stats().iter() {
-            visit(child, EspSeq(stats.edge.load(Ordering::Relaxed)));
-        }
+    /// Returns the right edges of the anti-replay windows that have advanced since the last call.
+    pub fn take_advanced_edges(&self) -> Vec<(ChildSpi, EspSeq)> {
+        let advanced = self.counters().flat_map(|counters| counters.edges.take());
+        advanced.map(|(child, stats)| (child, stats.take_edge())).collect()
     }
 
     /// Returns whether this node serves the Child SA and its window's right edge is below `edge`.
@@ -266,24 +270,6 @@ impl DatapathHandle {
     /// Returns the counters of each worker.
     pub fn counters(&self) -> impl Iterator<Item = &Counters> + '_ {
         self.0.workers.iter().map(|channel| &*channel.counters)
-    }
-
-    fn forget_stats(&self, commands: &[WorkerCommand]) {
-        for command in commands {
-            match command {
-                WorkerCommand::Remove { child } => {
-                    self.lock_stats().remove(child);
-                }
-                WorkerCommand::Unserve { segment } | WorkerCommand::Close { segment, .. } => {
-                    self.lock_stats().retain(|child, _| child.segment() != *segment)
-                }
-                _ => {}
-            }
-        }
-    }
-
-    fn lock_stats(&self) -> MutexGuard<'_, HashMap<ChildSpi, Arc<ChildStats>>> {
-        self.0.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -103,6 +103,7 @@ fn open<C: Clock>(
     if arrivals.is_empty() {
         return;
     }
+    core.install_for_arrivals(arena, arrivals, now);
     let stats = &mut core.stats;
     let mut unopened = arrivals.iter();
     core.table.open(now, origin, arena, arrivals, &mut |arena, inner| {

@@ -1,5 +1,7 @@
 //! The commands and reports exchanged between the control side and a worker.
 
+use std::sync::Arc;
+
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Event, Install, MigratedChild};
 use ipsec::record::{Block, Path};
@@ -7,6 +9,7 @@ use ipsec::types::{ChildSpi, Epoch, EspSeq, Segment, Spi};
 
 use tokio::sync::oneshot;
 
+use super::backlog::InheritedSas;
 use super::held::{DigestKey, Forwarded};
 use super::relay::{Owner, RelayLink};
 use super::traps::Trap;
@@ -17,6 +20,8 @@ use super::traps::Trap;
 pub enum WorkerCommand {
     /// Serve the segment, which is assigned to this incarnation with this epoch.
     Serve { segment: Segment, epoch: Epoch },
+    /// Install the SAs that the segment had when it was served, each before it is first needed.
+    Inherit { segment: Segment, sas: Arc<dyn InheritedSas> },
     /// Stop serving the segment, and delete its Child SAs and keys.
     Unserve { segment: Segment },
     /// Install a new Child SA, or update one whose record changed.

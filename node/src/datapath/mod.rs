@@ -21,7 +21,9 @@
 //! | `message` | the commands and reports on the two queues |
 //! | `handle` | the control side's handle |
 //! | `counters` | statistics that other threads can read |
+//! | `child_stats` | the same for each Child SA |
 //! | `traffic` | packets and bytes per segment |
+//! | `backlog` | the SAs of a newly served segment, installed on demand |
 //! | `worker` | the event loop |
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `relay` | passing packets to the node and worker that serve their segment |
@@ -32,6 +34,8 @@
 //! | `waiting` | inner packets whose SA is waiting for sequence numbers |
 //! | `traps` | inner packets that trigger a connection |
 
+mod backlog;
+mod child_stats;
 mod counters;
 pub mod directory;
 mod early;
@@ -52,6 +56,8 @@ mod worker;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use backlog::InheritedSas;
+pub use child_stats::SegmentStats;
 pub use counters::{CounterSnapshot, Counters};
 pub use handle::{
     DatapathHandle, Reports, SharedMacSides, Stopped, UnspawnedWorker, WeakDatapathHandle, Worker, prepare,

@@ -85,6 +85,7 @@ impl<C: Clock> EventLoop<C> {
 impl<C: Clock> WorkerCore<C> {
     /// Sends the packets of one flow.
     pub fn send<P: Packets>(&mut self, now: Millis, flow: &Flow, packets: &mut P) {
+        self.install_for_destination(flow.destination, now);
         if let Err(reason) = self.try_send(now, flow, packets) {
             if reason == DropReason::NoPolicy && self.trap(now, flow, packets) {
                 return;

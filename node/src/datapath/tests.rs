@@ -25,6 +25,7 @@ use crate::io::clock::{Clock, ManualClock};
 use crate::io::fake::{FakeInside, FakeOutside, InsideHandle, OutsideHandle};
 use crate::io::{Offload, Poller, Route, VirtioNetHdr};
 
+mod backlog;
 mod early;
 mod floods;
 mod moves;

@@ -10,6 +10,7 @@ use ipsec::types::{ChildSpi, Millis, Segment};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
+use super::backlog::Backlog;
 use super::counters::{Counters, LocalCounters};
 use super::directory::Directory;
 use super::early::EarlyPackets;
@@ -59,6 +60,7 @@ pub(super) struct Queues {
 /// The worker state that both directions share.
 pub(super) struct WorkerCore<C> {
     pub table: Table,
+    pub backlog: Backlog,
     pub ports: Vec<Port>,
     pub waiting: WaitQueues<ChildSpi>,
     pub traps: Traps,
@@ -133,6 +135,7 @@ impl<C: Clock> EventLoop<C> {
         Ok(EventLoop {
             core: WorkerCore {
                 table: Table::new(),
+                backlog: Backlog::default(),
                 ports,
                 waiting: WaitQueues::default(),
                 traps: Traps::default(),
@@ -212,6 +215,7 @@ impl<C: Clock> EventLoop<C> {
         } else {
             self.discard_queued()?;
         }
+        let has_backlog = self.core.install_backlog(now);
         let late = self.core.held.expire(now);
         self.core.stats.relay[RelayDrop::Held as usize] += late;
         let childless = self.core.early.expire(now);
@@ -234,6 +238,8 @@ impl<C: Clock> EventLoop<C> {
         self.publish();
         Ok(Next::Wait(if more_commands {
             Some(0)
+        } else if has_backlog {
+            Some(1)
         } else if has_pending {
             Some(POLL_INTERVAL_MS)
         } else {
@@ -396,6 +402,7 @@ impl<C: Clock> EventLoop<C> {
 
     fn publish(&mut self) {
         let core = &mut self.core;
+        self.counters.edges.append(core.table.advanced_edges());
         let mut drops = core.table.drops().clone();
         drops.merge(&core.stats.drops);
         self.counters.publish(&core.stats, core.waiting.len(), &drops);
@@ -409,12 +416,14 @@ impl<C: Clock> EventLoop<C> {
 impl<C: Clock> WorkerCore<C> {
     /// Executes a command. A stale one is ignored: the log has advanced, and later commands bring the worker up to
     /// date.
-    fn execute(&mut self, command: WorkerCommand, now: Millis) {
+    pub(super) fn execute(&mut self, command: WorkerCommand, now: Millis) {
+        self.install_for_command(&command, now);
         let outcome = match command {
             WorkerCommand::Serve { segment, epoch } => {
                 self.served_changed = true;
                 self.table.serve(segment, epoch)
             }
+            WorkerCommand::Inherit { segment, sas } => return self.inherit(segment, sas, now),
             WorkerCommand::Unserve { segment } => {
                 self.served_changed = true;
                 self.table.unserve(segment);

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use ipsec::esp::ChildStats;
+use ipsec::esp::{ChildStats, MigratedChild};
 use ipsec::policy::Radius;
 use ipsec::radius::{StatusType, Usage};
 use ipsec::record::{CloseReason, Guard, IkeRecord, Phase, Session};
@@ -31,7 +31,7 @@ use crate::proto::AccountingAck;
 pub use crate::proto::AccountingUpdate;
 use crate::radius::account::Account;
 use crate::segment::NodeContext;
-use crate::segment::migration::MigrationStore;
+use crate::segment::migration::{MigratedSegment, MigrationStore};
 
 /// Interval for reading the counters and updating the standby.
 const SYNC_INTERVAL_MS: u64 = 1_000;
@@ -99,12 +99,22 @@ impl Accounts {
         }
     }
 
-    /// Resumes accounting after a change of owner. `inherited` holds the accounts received from the previous owner.
-    pub fn resume(&mut self, context: &NodeContext, state: &State, inherited: Vec<Account>) {
-        let mut inherited: BTreeMap<u64, Account> = inherited.into_iter().map(|it| (it.id, it)).collect();
+    /// Resumes accounting after a change of owner. `migrated` holds the accounts received from the previous owner.
+    pub fn resume(&mut self, context: &NodeContext, state: &State, migrated: &MigratedSegment) {
+        let mut inherited: BTreeMap<u64, Account> =
+            migrated.accounts.iter().map(|it| (it.id, it.clone())).collect();
         for (record, session) in state.records_of(self.guard.segment).filter_map(active_session) {
             let before = inherited.remove(&session.id.0).map(|account| account.usage());
-            self.track(context, record, session, before.unwrap_or_default());
+            // A planned move transfers the Child SA counters, which `before` also includes.
+            let carried = record.children.iter().filter_map(|child| migrated.children.get(&child.spi_in));
+            let carried =
+                carried.map(|&MigratedChild { packets_in, octets_in, packets_out, octets_out, .. }| Usage {
+                    packets_in,
+                    octets_in,
+                    packets_out,
+                    octets_out,
+                });
+            self.track(context, record, session, carried.fold(before.unwrap_or_default(), difference));
         }
         // The remaining sessions have ended, but their Stop may not have reached a server.
         for account in inherited.into_values() {
@@ -141,7 +151,7 @@ impl Accounts {
         }
     }
 
-    /// Starts tracking a session, or updates it. For a new one, `before` is the usage counted by previous owners.
+    /// Starts tracking a session, or updates it. For a new one, `before` is the usage that its counters lack.
     fn track(&mut self, context: &NodeContext, record: &IkeRecord, session: &Session, before: Usage) {
         if let Some(tracked) = self.sessions.get_mut(&session.id) {
             return tracked.update(&context.worker, record, session);
@@ -149,8 +159,6 @@ impl Accounts {
         let Some(radius) = accounting_servers(context, &session.radius) else { return };
         let mut tracked = TrackedSession::new(Account::new(record, session), radius, before);
         tracked.update(&context.worker, record, session);
-        // A planned move transfers the Child SA counters, which `before` also includes.
-        tracked.base_usage = difference(before, tracked.child_usage());
         let age_ms = context.cluster_clock.utc().since(session.since);
         tracked.interim_due = SystemClock.now().after(tracked.interim_ms - age_ms % tracked.interim_ms);
         if session.epoch == self.guard.epoch {
@@ -206,16 +214,13 @@ impl Accounts {
         if full {
             self.synced.clear();
         }
-        let now: BTreeMap<u64, Account> =
-            self.sessions.values().map(|tracked| (tracked.account.id, tracked.account.clone())).collect();
-        let changed = now.values().filter(|account| self.synced.get(&account.id) != Some(*account));
-        let update = AccountingUpdate {
-            segment: self.guard.segment.0.into(),
-            full,
-            accounts: changed.cloned().collect(),
-            ended: self.synced.keys().filter(|id| !now.contains_key(*id)).copied().collect(),
-        };
-        self.synced = now;
+        let accounts = self.sessions.values().map(|tracked| &tracked.account);
+        let changed = accounts.filter(|account| self.synced.get(&account.id) != Some(*account));
+        let accounts: Vec<Account> = changed.cloned().collect();
+        let ended = self.synced.extract_if(.., |id, _| !self.sessions.contains_key(&Spi(*id)));
+        let ended = ended.map(|(id, _)| id).collect();
+        self.synced.extend(accounts.iter().map(|account| (account.id, account.clone())));
+        let update = AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended };
         let rpc = context.rpc.clone();
         let task = tokio::spawn(async move {
             rpc.call::<AccountingAck>(standby, Method::Accounting, &update, SYNC_TIMEOUT).await.is_ok()

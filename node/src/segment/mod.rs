@@ -4,7 +4,7 @@
 //! ```text
 //!   datagrams, commands, changed records, timeouts ─> Endpoint ─> Action
 //!        send    ─────────────────────────────────────────────> worker
-//!        commit  ─> Cluster::commit ─> reconcile: install or remove in the worker, then the opened replies
+//!        commit  ─> Cluster::commit ─> sync_record: install or remove in the worker, then the opened replies
 //!        query   ─> a RADIUS server ─> Endpoint ─> Action
 //! ```
 //!
@@ -14,18 +14,18 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crypto::rng::OsRng;
 use ipsec::datagram::Datagram;
-use ipsec::esp::{Install, Replay};
 use ipsec::ike::{
     Action, Context, Decision, Endpoint, RadiusQuery, RadiusQueryError, SaCommand, StartTrigger, Ticket,
 };
 use ipsec::limits;
 use ipsec::radius::AccessResponse;
-use ipsec::record::{self, Block, Change, ChildRecord, Guard, IkeRecord, Path, Step};
-use ipsec::types::{ChildSpi, EspSeq, Millis, Segment, Spi};
+use ipsec::record::{self, Change, Guard, Path, Step};
+use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use raft::state::{BlockRequest, Command, NodeId, Refusal, Reserve, State, Touched};
 use raft::{Applied, ProposeError};
 use tokio::sync::broadcast::error::RecvError;
@@ -38,6 +38,8 @@ use crate::datapath::relay::Owner;
 use crate::io::clock::{Clock, SystemClock};
 
 use self::accounting::Accounts;
+use self::inherited::Inherited;
+use self::installed::Installed;
 use self::migration::MigratedSegment;
 use self::migration::wire::Part;
 use self::view::{AddressReservation, SegmentView};
@@ -48,12 +50,13 @@ mod context;
 mod datapath_sync;
 pub mod dispatch;
 pub mod half_open_sync;
+mod inherited;
+mod installed;
 pub mod migration;
 pub mod supervisor;
 pub mod view;
 
 pub use context::NodeContext;
-use datapath_sync::Installed;
 
 /// Capacity of a segment actor's mailbox. When it is full, datagrams are dropped and other messages wait.
 pub const MAILBOX_CAPACITY: usize = 512;
@@ -108,8 +111,8 @@ pub struct SegmentActor {
     context: NodeContext,
     guard: Guard,
     endpoint: Endpoint,
-    /// The Child SAs installed in the worker, by inbound SPI.
-    installed: HashMap<ChildSpi, Installed>,
+    /// The IKE SAs as the worker has them.
+    installed: HashMap<Spi, Installed>,
     /// The Child SAs of pending local requests that the worker expects, by IKE SA.
     expected: HashMap<Spi, ChildSpi>,
     commits: JoinSet<Completion>,
@@ -153,13 +156,34 @@ enum CommitOutcome {
 }
 
 impl SegmentActor {
-    /// Starts serving the segment under `guard`: starts the engine and installs every Child SA in the worker.
-    pub async fn new(context: NodeContext, guard: Guard) -> SegmentActor {
-        let (migrated, exact) = context.migration_store.take(guard.segment, guard.epoch, SystemClock.now());
+    /// Runs the actor of a segment that the worker already serves. Loading the IKE SAs competes with the first packets
+    /// after a takeover, so it waits until `start_at` unless a message arrives earlier.
+    async fn start(
+        context: NodeContext,
+        inherited: Arc<Inherited>,
+        start_at: tokio::time::Instant,
+        mut mailbox: mpsc::Receiver<Message>,
+    ) {
+        let first = tokio::select! {
+            message = mailbox.recv() => match message {
+                Some(message) => Some(message),
+                None => return,
+            },
+            () = tokio::time::sleep_until(start_at) => None,
+        };
+        let actor = SegmentActor::new(context, &inherited).await;
+        // It holds an old version of the whole state.
+        drop(inherited);
+        actor.run(first, mailbox).await;
+    }
+
+    /// Starts the engine, and records what the worker has installed or will install.
+    async fn new(context: NodeContext, inherited: &Inherited) -> SegmentActor {
+        let Inherited { guard, state, migrated, since, .. } = inherited;
         let endpoint = engine(&context, guard.segment, |ctx| {
-            let mut endpoint = Endpoint::new(guard, ctx);
+            let mut endpoint = Endpoint::new(*guard, ctx);
             for (exported, ago_ms) in &migrated.ike {
-                if let Err(error) = endpoint.import(exported, *ago_ms, ctx) {
+                if let Err(error) = endpoint.import(exported, ago_ms + ctx.now.since(*since), ctx) {
                     tracing::warn!(segment = %guard.segment, %error, "cannot decode IKE state from the previous owner");
                 }
             }
@@ -167,32 +191,21 @@ impl SegmentActor {
         });
         let mut actor = SegmentActor {
             context,
-            guard,
+            guard: *guard,
             endpoint,
-            installed: HashMap::new(),
-            expected: HashMap::new(),
+            installed: inherited.records().map(|record| (record.spi, inherited.installed(record))).collect(),
+            expected: inherited.records().filter_map(|it| Some((it.spi, it.requested_child()?))).collect(),
             commits: JoinSet::new(),
             reserving: false,
             wanted: HashMap::new(),
             half_open_reported: 0,
-            accounts: Accounts::new(guard),
+            accounts: Accounts::new(*guard),
             waiting_move: None,
         };
-        let state = actor.context.cluster.state();
-        let mut commands = vec![WorkerCommand::Serve { segment: guard.segment, epoch: guard.epoch }];
-        if state.holds(&guard) {
-            for record in state.records_of(guard.segment) {
-                actor.reconcile(&state, record, Some(&migrated), &mut commands);
-                actor.expect(record.spi, record.requested_child(), &mut commands);
-            }
-            actor.accounts.resume(&actor.context, &state, migrated.accounts.clone());
+        if state.holds(guard) {
+            actor.accounts.resume(&actor.context, state, migrated);
         }
-        // Packets held for the segment are now processed against the installed SAs.
-        let forwarded = migrated.forwarded.clone();
-        commands.push(WorkerCommand::Release { segment: guard.segment, forwarded });
-        actor.send_to_worker(commands).await;
-        tracing::debug!(segment = %guard.segment, epoch = %guard.epoch, exact, "serving segment");
-        actor.commit_peer_moves(&state, &migrated).await;
+        actor.commit_peer_moves(state, migrated).await;
         actor
     }
 
@@ -269,12 +282,13 @@ impl SegmentActor {
         });
     }
 
-    /// Runs until the mailbox closes.
-    pub async fn run(mut self, mut mailbox: mpsc::Receiver<Message>) {
+    /// Handles `first`, and then runs until the mailbox closes.
+    async fn run(mut self, mut first: Option<Message>, mut mailbox: mpsc::Receiver<Message>) {
         loop {
             let timeout = self.endpoint.next_timeout().into_iter().chain(self.accounts.next_tick()).min();
+            let next = async { if first.is_some() { first.take() } else { mailbox.recv().await } };
             tokio::select! {
-                message = mailbox.recv() => match message {
+                message = next => match message {
                     Some(Message::Close { to, answer }) => return self.close(to, answer).await,
                     Some(message) => self.handle_message(message).await,
                     None => return,

@@ -28,11 +28,15 @@ use crate::datapath::WorkerCommand;
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{self, Event};
 use crate::runtime::actor::Mailbox;
+use crate::segment::inherited::Inherited;
 use crate::segment::migration::wire::Part;
 use crate::segment::{MAILBOX_CAPACITY, Message, NodeContext, SegmentActor};
 
 /// Delay before retrying a reassignment that was rejected or whose outcome is unknown.
 const REASSIGN_RETRY: Duration = Duration::from_millis(200);
+
+/// Spacing of the starts of actors, for each IKE SA that they load: several times the CPU time that it takes.
+const START_DELAY_PER_SA: Duration = Duration::from_micros(40);
 
 /// The mailboxes of the segment actors running on this node.
 #[derive(Clone)]
@@ -132,6 +136,8 @@ pub struct Supervisor {
     /// Each segment's owner in its latest grant, reported as the source of a handover.
     owners: BTreeMap<Segment, NodeId>,
     actors: JoinSet<()>,
+    /// The time at which the newest actor loads its IKE SAs.
+    last_start: tokio::time::Instant,
     /// The segment and epoch of each actor task.
     segments: HashMap<Id, (Segment, Epoch)>,
 }
@@ -149,6 +155,7 @@ impl Supervisor {
             started: BTreeMap::new(),
             owners: BTreeMap::new(),
             actors: JoinSet::new(),
+            last_start: tokio::time::Instant::now(),
             segments: HashMap::new(),
         }
     }
@@ -283,8 +290,15 @@ impl Supervisor {
         );
         let guard = Guard { segment, epoch, incarnation: self.incarnation };
         let (mailbox, receiver) = Mailbox::new("segment", MAILBOX_CAPACITY);
-        let actor = SegmentActor::new(self.context.clone(), guard).await;
-        let task = self.actors.spawn(actor.run(receiver));
+        let inherited = Inherited::serve(&self.context, guard).await;
+        let sas = u32::try_from(inherited.state.sas().count([segment]).ike).unwrap_or(u32::MAX);
+        self.last_start = self.last_start.max(tokio::time::Instant::now()) + START_DELAY_PER_SA * sas;
+        let task = self.actors.spawn(SegmentActor::start(
+            self.context.clone(),
+            inherited,
+            self.last_start,
+            receiver,
+        ));
         self.segments.insert(task.id(), (segment, epoch));
         self.running.insert(segment, epoch);
         self.mailboxes.set(segment, Some(mailbox));

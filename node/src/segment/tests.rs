@@ -5,7 +5,10 @@ use crypto::cipher::{Cipher, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
 use ipsec::policy::{AdditionalKe, IkeProposal};
-use ipsec::record::{CloseReason, IkeKeys, NewChild, Outstanding, PeerSupports, Phase, Purpose, Side};
+use ipsec::record::{
+    Block, ChildRecord, CloseReason, IkeKeys, IkeRecord, NewChild, Outstanding, PeerSupports, Phase, Purpose,
+    Side,
+};
 use ipsec::types::{MessageId, Revision};
 use raft::state::{Assign, Cause, NodeId};
 
@@ -73,6 +76,10 @@ async fn establish(cluster: &Cluster, record: IkeRecord) -> Guard {
     guard
 }
 
+async fn second_actor(context: &NodeContext, guard: Guard) -> SegmentActor {
+    SegmentActor::new(context.clone(), &*Inherited::serve(context, guard).await).await
+}
+
 fn next_epoch(guard: Guard, to: NodeId) -> Command {
     Command::Assign(Assign {
         segments: vec![(guard.segment, guard.epoch)],
@@ -94,7 +101,7 @@ async fn actor_ignores_records_after_its_epoch() {
     let cluster = context.cluster.clone();
     let guard = establish(&cluster, established()).await;
     let before = cluster.state();
-    let mut actor = SegmentActor::new(context.clone(), guard).await;
+    let mut actor = second_actor(&context, guard).await;
     assert_eq!(actor.installed.len(), 1);
     actor.installed.clear();
     assert_eq!(actor.sync_record(&before, IKE).len(), 1);
@@ -104,7 +111,7 @@ async fn actor_ignores_records_after_its_epoch() {
     let block = |state: &State| state.record(IKE).unwrap().children[0].block;
     assert!(block(&after) != block(&before), "the next epoch gets a new block");
     assert!(actor.sync_record(&after, IKE).is_empty());
-    assert!(SegmentActor::new(context.clone(), guard).await.installed.is_empty());
+    assert!(second_actor(&context, guard).await.installed.is_empty());
     end(&context, &stop).await;
 }
 
@@ -116,7 +123,7 @@ async fn closing_actor_removes_deleted_child_sas() {
     until(|| mailboxes.served() == Segment::COUNT).await;
     let cluster = context.cluster.clone();
     let guard = establish(&cluster, established()).await;
-    let mut actor = SegmentActor::new(context.clone(), guard).await;
+    let mut actor = second_actor(&context, guard).await;
     assert_eq!(actor.installed.len(), 1);
     actor.commits.spawn(async move {
         // The node's own actor may change the record concurrently.
@@ -153,7 +160,7 @@ async fn worker_expects_requested_child_sa() {
     let outstanding = Some(Outstanding { message_id: MessageId(0), octets: vec![1; 40], purpose });
     let record = IkeRecord { next_request: MessageId(1), outstanding, ..established() };
     let guard = establish(&cluster, record).await;
-    let mut actor = SegmentActor::new(context.clone(), guard).await;
+    let mut actor = second_actor(&context, guard).await;
     assert_eq!(actor.expected, HashMap::from([(IKE, requested)]), "a new owner also expects it");
     let mut commands = Vec::new();
     actor.expect(IKE, Some(requested), &mut commands);
@@ -173,10 +180,10 @@ async fn a_new_owner_closes_an_unconfigured_sa_only_under_the_newest_revision() 
     let cluster = context.cluster.clone();
     let guard = establish(&cluster, established()).await;
     let phase = || cluster.state().record(IKE).unwrap().phase;
-    let mut actor = SegmentActor::new(context.clone(), guard).await;
+    let mut actor = second_actor(&context, guard).await;
     actor.handle_timeouts().await;
     assert!(actor.commits.is_empty());
-    let installed = &actor.installed.values().next().unwrap().child;
+    let installed = actor.installed[&IKE].children().next().unwrap();
     assert!(
         installed.local_ts.is_empty() && installed.remote_ts.is_empty(),
         "the SA carries no traffic meanwhile"
@@ -186,5 +193,53 @@ async fn a_new_owner_closes_an_unconfigured_sa_only_under_the_newest_revision() 
     enforce(&context);
     until(|| phase() == Phase::Closing { why: CloseReason::Unconfigured }).await;
     assert!(cluster.state().record(IKE).unwrap().children.is_empty());
+    end(&context, &stop).await;
+}
+
+/// Only the old IKE SA is reported before the Child SA is deleted from the new one.
+#[tokio::test(flavor = "multi_thread")]
+async fn child_sa_is_removed_after_moving_to_a_rekeyed_ike_sa() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let guard = establish(&context.cluster, established()).await;
+    let mut actor = second_actor(&context, guard).await;
+    let mut state = State::clone(&context.cluster.state());
+    let apply = |state: &mut State, spi, steps| {
+        let revision = state.record(spi).unwrap().revision;
+        let change = Change { guard, spi, revision, at: Millis(2), steps };
+        state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
+    };
+    let (new, spi_in) = (Spi(IKE.0 + 1), established().children[0].spi_in);
+    let rekeyed = IkeRecord { spi: new, children: Vec::new(), ..established() };
+    apply(&mut state, IKE, vec![Step::AddIke(Box::new(rekeyed)), Step::Inherit { by: new }]);
+    assert!(matches!(&actor.sync_record(&state, IKE)[..], [WorkerCommand::Install(it)] if it.ike == new));
+    apply(&mut state, new, vec![Step::RemoveChild { spi_in, why: CloseReason::PeerDeleted }]);
+    assert!(
+        matches!(actor.sync_record(&state, new)[..], [WorkerCommand::Remove { child }] if child == spi_in)
+    );
+    end(&context, &stop).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn checkpoints_of_deleted_and_unknown_child_sas_are_cleaned() {
+    let dir = tempfile::tempdir().unwrap();
+    let (context, mailboxes, stop) = member(dir.path()).await;
+    until(|| mailboxes.served() == Segment::COUNT).await;
+    let guard = establish(&context.cluster, established()).await;
+    let mut state = State::clone(&context.cluster.state());
+    let checkpoints = crate::failover::replay_checkpoint::ReplayCheckpoints::open(&dir.path().join("other"));
+    let children = [established().children[0].spi_in, ChildSpi((7 << 24) | 0x999)];
+    checkpoints.raise(children.map(|child| (child, ipsec::types::EspSeq(5))).into_iter());
+    let kept = |state: &State| {
+        checkpoints.clean(state);
+        children.map(|child| checkpoints.last(child).is_some())
+    };
+    assert_eq!(kept(&state), [true, false]);
+    let steps = vec![Step::Remove { why: CloseReason::PeerDeleted }];
+    let change =
+        Change { guard, spi: IKE, revision: state.record(IKE).unwrap().revision, at: Millis(2), steps };
+    state.apply(state.applied() + 1, &Command::Sa(change)).result.unwrap();
+    assert_eq!(kept(&state), [false, false]);
     end(&context, &stop).await;
 }

@@ -161,17 +161,16 @@ impl View for SegmentView<'_> {
     }
 }
 
-/// Returns the IKE SAs of a connection with `peer`, in all segments. With `None`, matches any peer by scanning all
-/// records.
+/// Returns the IKE SAs of a connection with `peer`, in all segments. With `None`, matches any peer.
 pub fn sas_of<'a>(
     state: &'a State,
     connection: &'a str,
     peer: Option<&Identity>,
 ) -> impl Iterator<Item = &'a Arc<IkeRecord>> + use<'a> {
-    let of_peer = peer.map(|peer| state.records_of_peer(peer).collect::<Vec<_>>());
-    let all = of_peer.is_none().then(|| state.records());
-    let found = of_peer.into_iter().flatten().chain(all.into_iter().flatten());
-    found.filter(move |record| record.connection == connection)
+    let spis = peer.map(|peer| state.records_of_peer(peer).map(|record| record.spi).collect::<Vec<_>>());
+    let of_any = spis.is_none().then(|| state.sas().of_connection(connection));
+    let of_peer = spis.into_iter().flatten().filter_map(|spi| state.record(spi));
+    of_peer.filter(move |record| record.connection == connection).chain(of_any.into_iter().flatten())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::datapath::{DatapathHandle, WorkerCommand};
 use crate::io::icmp::{IcmpSocket, MESSAGE_LEN_MAX};
 use crate::segment::PATH_MTU;
 
-/// Rate limit: each message costs a search of the IKE SA records.
+/// Rate limit: each message costs a search of the IKE SAs with that peer address.
 const MESSAGES_PER_SECOND: u32 = 20;
 
 /// Time until the default MTU is tried again (RFC 1191, 6.3).
@@ -88,7 +88,8 @@ impl PmtuListener {
         }
         let Some(cluster) = self.member.get() else { return };
         let state = cluster.state();
-        let Some(record) = state.records().find(|record| concerns(&too_big, record)) else { return };
+        let mut of_peer = state.sas().of_peer_address(too_big.peer);
+        let Some(record) = of_peer.find(|record| concerns(&too_big, record)) else { return };
         if self.reduced.learn(record.spi, Instant::now()) {
             tracing::debug!(spi = %record.spi, mtu = too_big.mtu, "path MTU to peer reduced");
             self.set_path_mtu(record.spi, too_big.mtu).await;

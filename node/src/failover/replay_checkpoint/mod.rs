@@ -1,27 +1,28 @@
-//! Replay checkpoints: the right edge of each Child SA's anti-replay window, written often and without fsync. After a
-//! crash, the next process treats all numbers up to the checkpoint as received (CL-14, `bounded`).
+//! Replay checkpoints: the right edge of each Child SA's anti-replay window. After a crash, the next process treats all
+//! numbers up to the checkpoint as received (CL-14, `bounded`).
 //!
-//! The file survives a process crash but not necessarily a power loss, after which the checkpoints may be older. It has
-//! one line per Child SA: SPI and sequence number, both in hex. It is written to a temporary file and renamed, so it is
-//! never partial. Packets received between the last write and the crash, at most `WRITE_INTERVAL` of traffic, could be
-//! accepted again.
+//! ```text
+//!   workers: windows that advanced ─┬─> `table` ─┬─> `file`       every `WRITE_INTERVAL`
+//!   other nodes ────────────────────┘            └─> `mirrored`   to the other nodes
+//! ```
 //!
-//! A second copy is stored beside the high-water mark, because a restored `data_dir` can have a complete log but older
-//! checkpoints.
+//! Packets received between the last write and the crash, at most `WRITE_INTERVAL` of traffic, could be accepted again.
+//! A second copy of the file is stored beside the high-water mark, because a restored `data_dir` can have a complete
+//! log but older checkpoints.
 
+pub(crate) mod file;
 pub mod mirrored;
+mod schedule;
+mod table;
 
-use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ipsec::types::{ChildSpi, EspSeq};
-use raft::Cluster;
+use ipsec::types::{ChildSpi, EspSeq, Segment};
 use raft::state::{ClusterId, NodeId, State};
 
+use self::table::{Reader, Table};
 use crate::datapath::DatapathHandle;
 
 /// Interval between writes while there is traffic.
@@ -35,8 +36,7 @@ pub struct ReplayCheckpoints {
     path: Arc<PathBuf>,
     /// Path of the copy outside the data directory.
     copy: Option<Arc<PathBuf>>,
-    /// The checkpoints read at start-up or received from other nodes.
-    known: Arc<Mutex<HashMap<ChildSpi, EspSeq>>>,
+    known: Arc<Mutex<Table>>,
 }
 
 impl ReplayCheckpoints {
@@ -53,114 +53,90 @@ impl ReplayCheckpoints {
 
     /// Loads the previous process's checkpoints, ignoring a missing file and invalid lines.
     pub fn open(data_dir: &Path) -> ReplayCheckpoints {
-        let path = data_dir.join(FILE);
-        let old = read(&path).into_iter().collect();
-        ReplayCheckpoints { path: Arc::new(path), copy: None, known: Arc::new(Mutex::new(old)) }
+        let checkpoints =
+            ReplayCheckpoints { path: Arc::new(data_dir.join(FILE)), copy: None, known: Arc::default() };
+        checkpoints.load(&checkpoints.path);
+        checkpoints
     }
 
     /// Also stores the checkpoints of `node` in `mark_dir`, and starts from the higher values of the two files.
     pub fn with_copy_in(self, mark_dir: &Path, cluster: ClusterId, node: NodeId) -> ReplayCheckpoints {
         let copy = mark_dir.join(format!("high-water-replay-{cluster}-{}", node.0));
-        self.raise(read(&copy).into_iter());
+        self.load(&copy);
         ReplayCheckpoints { copy: Some(Arc::new(copy)), ..self }
     }
 
-    /// Returns the highest sequence number that a previous process or owner is known to have received on a Child SA.
+    /// Returns the highest sequence number that any process or owner is known to have received on a Child SA.
     pub fn last(&self, child: ChildSpi) -> Option<EspSeq> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&child).copied()
+        self.lock().get(child)
     }
 
-    /// Merges checkpoints from another source. A checkpoint never decreases.
+    /// Merges checkpoints from another node. A checkpoint never decreases.
     pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
-        let mut checkpoints = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        for (child, edge) in received {
-            let checkpoint = checkpoints.entry(child).or_default();
-            *checkpoint = (*checkpoint).max(edge);
-        }
-    }
-
-    /// Visits the known checkpoints: those of other nodes' Child SAs, and the initial ones of this node's.
-    pub fn for_each(&self, mut visit: impl FnMut(ChildSpi, EspSeq)) {
-        let checkpoints = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        checkpoints.iter().for_each(|(&child, &edge)| visit(child, edge));
-    }
-
-    /// Keeps only the checkpoints for which `keep` returns true.
-    pub fn retain(&self, keep: impl Fn(ChildSpi) -> bool) {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).retain(|&child, _| keep(child));
+        self.merge(received, &[Reader::Broadcast, Reader::File]);
     }
 
     pub fn forget(&self, child: ChildSpi) {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(&child);
+        self.lock().remove(child);
     }
 
-    /// Writes the checkpoints periodically. An error is only logged, because checkpoints are best effort.
-    pub async fn run_writer(self, cluster: Cluster, worker: DatapathHandle) {
+    /// Removes the checkpoints of Child SAs that `state` does not have.
+    pub fn clean(&self, state: &State) {
+        Segment::all().for_each(|segment| self.lock().clean(segment, state.sas()));
+    }
+
+    /// Writes the changed checkpoints periodically. An error is only logged, because checkpoints are best effort.
+    pub async fn run_writer(self, worker: DatapathHandle) {
         let mut ticker = tokio::time::interval(WRITE_INTERVAL);
-        let mut written = String::new();
-        let mut failing = false;
+        let (mut files, mut failing) = (self.writers(), false);
         loop {
             ticker.tick().await;
-            let text = self.text(edges(&cluster.state(), &worker));
-            if text == written {
-                continue;
-            }
-            match self.write(&text) {
-                Ok(()) => {
-                    written = text;
-                    failing = false;
-                }
-                Err(error) if !failing => {
-                    failing = true;
-                    tracing::warn!(%error, file = %self.path.display(), "cannot write the replay checkpoints");
-                }
-                Err(_) => {}
+            self.collect(&worker);
+            let error = self.write(&mut files).err();
+            if !std::mem::replace(&mut failing, error.is_some())
+                && let Some((error, file)) = error
+            {
+                tracing::warn!(%error, file = %file.display(), "cannot write the replay checkpoints");
             }
         }
     }
 
-    fn text(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>) -> String {
-        let mut checkpoints: HashMap<ChildSpi, EspSeq> =
-            self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        for (child, edge) in edges {
-            let checkpoint = checkpoints.entry(child).or_default();
-            *checkpoint = (*checkpoint).max(edge);
+    /// Merges the windows of this node's Child SAs that have advanced.
+    fn collect(&self, worker: &DatapathHandle) {
+        self.merge(
+            worker.take_advanced_edges().into_iter(),
+            &[Reader::Standby, Reader::Broadcast, Reader::File],
+        );
+    }
+
+    fn load(&self, path: &Path) {
+        self.merge(file::read(path).into_iter(), &[]);
+    }
+
+    fn merge(&self, edges: impl Iterator<Item = (ChildSpi, EspSeq)>, readers: &[Reader]) {
+        let mut table = self.lock();
+        edges.for_each(|(child, edge)| table.raise(child, edge, readers));
+    }
+
+    fn writers(&self) -> Vec<file::Writer> {
+        self.copy.iter().chain([&self.path]).map(|path| file::Writer::new(path.to_path_buf())).collect()
+    }
+
+    /// Brings the files up to date. A failure of one does not keep the other from being written.
+    fn write(&self, files: &mut [file::Writer]) -> Result<(), (std::io::Error, PathBuf)> {
+        let changed = self.lock().take_changed(Reader::File);
+        let all = || Segment::all().flat_map(|segment| self.lock().of_segment(segment)).collect();
+        let mut result = Ok(());
+        for file in files.iter_mut().filter(|file| !changed.is_empty() || !file.is_current()) {
+            let count = self.lock().len();
+            result = result.and(file.write(&changed, count, all).map_err(|error| (error, file.path.clone())));
         }
-        let mut sorted: Vec<_> = checkpoints.into_iter().collect();
-        sorted.sort();
-        sorted.into_iter().fold(String::new(), |mut text, (child, edge)| {
-            // Writing into a String cannot fail.
-            let _ = writeln!(text, "{child} {:x}", edge.0);
-            text
-        })
+        result
     }
 
-    fn write(&self, text: &str) -> std::io::Result<()> {
-        let replace = |path: &Path| {
-            let fresh = path.with_extension("marks.new");
-            std::fs::write(&fresh, text)?;
-            std::fs::rename(&fresh, path)
-        };
-        // A failure of one file does not keep the other from being written.
-        self.copy.as_ref().map_or(Ok(()), |copy| replace(copy)).and(replace(&self.path))
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn read(path: &Path) -> Vec<(ChildSpi, EspSeq)> {
-    std::fs::read_to_string(path).unwrap_or_default().lines().filter_map(parse).collect()
-}
-
-/// Returns the right window edge of each Child SA that this node serves.
-fn edges<'a>(state: &'a State, worker: &'a DatapathHandle) -> impl Iterator<Item = (ChildSpi, EspSeq)> + 'a {
-    state.records().flat_map(|record| &record.children).filter_map(|child| {
-        let stats = worker.known_stats(child.spi_in)?;
-        Some((child.spi_in, EspSeq(stats.edge.load(Ordering::Relaxed))))
-    })
-}
-
-pub(crate) fn parse(line: &str) -> Option<(ChildSpi, EspSeq)> {
-    let (child, edge) = line.split_once(' ')?;
-    Some((ChildSpi(u32::from_str_radix(child, 16).ok()?), EspSeq(u64::from_str_radix(edge, 16).ok()?)))
 }
 
 #[cfg(test)]
@@ -168,20 +144,54 @@ mod tests {
     use super::*;
     use crate::golden;
 
+    const A: ChildSpi = ChildSpi(0x0a00_0001);
+    const B: ChildSpi = ChildSpi(0x0a00_0002);
+
+    fn raise(checkpoints: &ReplayCheckpoints, child: ChildSpi, edge: u64) {
+        checkpoints.raise([(child, EspSeq(edge))].into_iter());
+    }
+
     #[test]
-    fn checkpoints_survive_restart() {
+    fn only_changes_are_appended_and_survive_restart() {
         let dir = tempfile::tempdir().unwrap();
         let checkpoints = ReplayCheckpoints::open(dir.path());
-        let edges = [(ChildSpi(0x0a00_0001), EspSeq(0x1_0000_0002))];
-        checkpoints.write(&checkpoints.text(edges.into_iter())).unwrap();
+        let mut files = checkpoints.writers();
+        let mut write = || {
+            checkpoints.write(&mut files).unwrap();
+            std::fs::read_to_string(dir.path().join(FILE)).unwrap()
+        };
+        raise(&checkpoints, A, 0x1_0000_0002);
+        assert_eq!(write(), "0a000001 100000002\n");
+        raise(&checkpoints, B, 9);
+        raise(&checkpoints, A, 3);
+        assert_eq!(write(), "0a000001 100000002\n0a000002 9\n");
+        checkpoints.forget(B);
+        assert_eq!(write(), "0a000001 100000002\n0a000002 9\n0a000002 0\n");
 
         let next = ReplayCheckpoints::open(dir.path());
-        assert_eq!(next.last(ChildSpi(0x0a00_0001)), Some(EspSeq(0x1_0000_0002)));
-        assert_eq!(next.last(ChildSpi(0x0a00_0002)), None);
-        assert!(
-            next.text(std::iter::empty()).contains("0a000001"),
-            "kept although the Child SA is not installed"
-        );
+        assert_eq!((next.last(A), next.last(B)), (Some(EspSeq(0x1_0000_0002)), None));
+        next.write(&mut next.writers()).unwrap();
+        let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
+        assert_eq!(text, "0a000001 100000002\n", "kept although the Child SA is not installed");
+    }
+
+    #[test]
+    fn file_is_rewritten_when_outdated_or_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let (checkpoints, path) = (ReplayCheckpoints::open(dir.path()), dir.path().join(FILE));
+        let mut files = checkpoints.writers();
+        for edge in 1..=100 {
+            (0..100).for_each(|child| raise(&checkpoints, ChildSpi(B.0 + child), edge));
+            checkpoints.write(&mut files).unwrap();
+        }
+        assert!(std::fs::read_to_string(&path).unwrap().lines().count() < 5_000);
+        assert_eq!(ReplayCheckpoints::open(dir.path()).last(B), Some(EspSeq(100)));
+
+        std::fs::remove_file(&path).unwrap();
+        raise(&checkpoints, A, 1);
+        assert!(checkpoints.write(&mut files).is_err());
+        checkpoints.write(&mut files).unwrap();
+        assert_eq!(file::read(&path).len(), 101);
     }
 
     #[test]
@@ -189,25 +199,26 @@ mod tests {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let open =
             || ReplayCheckpoints::open(data.path()).with_copy_in(run.path(), ClusterId([1; 16]), NodeId(1));
-        open().write("0a000001 90\n").unwrap();
+        let checkpoints = open();
+        raise(&checkpoints, A, 0x90);
+        checkpoints.write(&mut checkpoints.writers()).unwrap();
         std::fs::write(data.path().join(FILE), "0a000001 5\n").unwrap();
-        assert_eq!(open().last(ChildSpi(0x0a00_0001)), Some(EspSeq(0x90)));
+        assert_eq!(open().last(A), Some(EspSeq(0x90)));
     }
 
     #[test]
-    fn invalid_lines_are_skipped() {
+    fn invalid_and_incomplete_lines_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("replay.marks"), "zz 1\n0a000001 5\n\n0a000002\n").unwrap();
+        std::fs::write(dir.path().join("replay.marks"), "zz 1\n0a000001 5\n\n0a000002\n0a000001 1").unwrap();
         let checkpoints = ReplayCheckpoints::open(dir.path());
-        assert_eq!(checkpoints.last(ChildSpi(0x0a00_0001)), Some(EspSeq(5)));
-        assert_eq!(checkpoints.last(ChildSpi(0x0a00_0002)), None);
+        assert_eq!((checkpoints.last(A), checkpoints.last(B)), (Some(EspSeq(5)), None));
     }
 
     #[test]
     fn golden_file() {
         let dir = tempfile::tempdir().unwrap();
-        let edges = [(ChildSpi(0x0a00_0001), EspSeq(0x1_0000_0002)), (ChildSpi(0x0a00_0002), EspSeq(7))];
-        let now = ReplayCheckpoints::open(dir.path()).text(edges.into_iter());
+        let edges = [(A, EspSeq(0x1_0000_0002)), (B, EspSeq(7))];
+        let now = file::text(&edges);
         std::fs::write(dir.path().join(FILE), golden::same("replay-marks.v1.txt", now.as_bytes())).unwrap();
         let old = ReplayCheckpoints::open(dir.path());
         assert!(edges.iter().all(|&(child, edge)| old.last(child) == Some(edge)));

@@ -12,9 +12,30 @@ use crate::datapath::WorkerCommand;
 use crate::datapath::held::DigestKey;
 use crate::segment::supervisor::SupervisorRequest;
 
+/// Child SAs in the segments that move together. Their state takes a few milliseconds to transfer.
+const GROUP_CHILDREN_MAX: u64 = 800;
+
 impl Migrator {
-    /// Moves the owned `segments`, at the given epochs, to `to`. On error, this node continues to serve them.
+    /// Moves the owned `segments`, at the given epochs, to `to`. On error, this node continues to serve those that have
+    /// not moved yet.
     pub(super) async fn transfer(
+        &self,
+        to: NodeId,
+        segments: Vec<(Segment, Epoch)>,
+        cause: Cause,
+    ) -> Result<(), String> {
+        let groups = {
+            let state = self.cluster.state();
+            split(segments, |segment| state.sas().count([segment]).children)
+        };
+        for group in groups {
+            self.transfer_group(to, group, cause).await?;
+        }
+        Ok(())
+    }
+
+    /// Moves segments with one commit. Their packets wait until the state of all of them has been transferred.
+    async fn transfer_group(
         &self,
         to: NodeId,
         segments: Vec<(Segment, Epoch)>,
@@ -136,5 +157,44 @@ impl Migrator {
         let state = self.cluster.state();
         let mut owners = segments.iter().map(|&(segment, _)| state.segment(segment).owner);
         owners.all(|owner| owner.is_some_and(|owner| owner.node == to))
+    }
+}
+
+/// Splits `segments` into consecutive groups of at most `GROUP_CHILDREN_MAX` Child SAs. A larger segment moves alone.
+fn split(
+    segments: Vec<(Segment, Epoch)>,
+    children_of: impl Fn(Segment) -> u64,
+) -> Vec<Vec<(Segment, Epoch)>> {
+    let (mut groups, mut filled): (Vec<Vec<_>>, u64) = (Vec::new(), 0);
+    for (segment, epoch) in segments {
+        let children = children_of(segment);
+        match groups.last_mut().filter(|_| filled + children <= GROUP_CHILDREN_MAX) {
+            Some(group) => group.push((segment, epoch)),
+            None => {
+                groups.push(vec![(segment, epoch)]);
+                filled = 0;
+            }
+        }
+        filled += children;
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_are_bounded_by_child_sas() {
+        for (children, lengths) in [
+            (&[0, 0, 0, 0][..], &[4][..]),
+            (&[400, 400, 400, 400, 400], &[2, 2, 1]),
+            (&[1, 5_000, 1, 799, 1], &[1, 1, 2, 1]),
+        ] {
+            let segments: Vec<_> = Segment::all().take(children.len()).map(|it| (it, Epoch(1))).collect();
+            let groups = split(segments.clone(), |segment| children[usize::from(segment.0)]);
+            assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), lengths);
+            assert_eq!(groups.concat(), segments);
+        }
     }
 }
