@@ -5,9 +5,9 @@ use clap::Args;
 use super::Context;
 use crate::api::{ChildSa, Encap, IkeSa, Sas, Side, variant_name};
 use crate::config::units::{format_bytes, format_duration, grouped};
-use crate::control::Call;
+use crate::control::Client;
 use crate::error::{Exit, UserError};
-use crate::output::{Rows, or_dash};
+use crate::output::{Format, Rows, json, or_dash};
 
 #[derive(Debug, Args)]
 pub struct SasArgs {
@@ -20,9 +20,68 @@ pub struct SasArgs {
 }
 
 pub fn execute(args: SasArgs, context: &Context) -> Result<Exit, UserError> {
-    let sas: Sas = context.call(Call::Sas { peer: args.peer })?;
-    context.out.document(&sas, if args.long { long } else { short }, rows)?;
+    let mut listing = Listing::new(context.out.format, args.long);
+    Client::sas(&context.global.socket, args.peer, context.timeout(), |page| {
+        context.out.print(&listing.add(page)?)
+    })?;
+    context.out.print(&listing.finish()?)?;
     Ok(Exit::Done)
+}
+
+/// Renders the pages as they arrive, as whole lines. Together they equal the rendering of one document.
+struct Listing {
+    format: Format,
+    long: bool,
+    started: bool,
+    /// The SAs that cannot be rendered yet: all of them for the table, whose column widths depend on every row, and
+    /// the last one for JSON, where a comma may follow.
+    held: Vec<IkeSa>,
+}
+
+/// The end of a JSON document that has SAs.
+const JSON_END: &str = "\n  ]\n}";
+
+impl Listing {
+    fn new(format: Format, long: bool) -> Listing {
+        Listing { format, long, started: false, held: Vec::new() }
+    }
+
+    fn add(&mut self, page: Sas) -> Result<String, UserError> {
+        self.held.extend(page.sas);
+        let ready = match self.format {
+            Format::Table if !self.long => 0,
+            Format::Json => self.held.len().saturating_sub(1),
+            Format::Table | Format::Tsv => self.held.len(),
+        };
+        if ready == 0 {
+            return Ok(String::new());
+        }
+        let text = self.render(ready)?;
+        Ok(match text.strip_suffix(JSON_END).filter(|_| self.format == Format::Json) {
+            Some(sas) => format!("{sas},\n"),
+            None => text,
+        })
+    }
+
+    fn finish(mut self) -> Result<String, UserError> {
+        if self.started && self.held.is_empty() { Ok(String::new()) } else { self.render(self.held.len()) }
+    }
+
+    /// Renders the first `count` held SAs as a document, without its header if that was already printed.
+    fn render(&mut self, count: usize) -> Result<String, UserError> {
+        let sas = Sas { sas: self.held.drain(..count).collect() };
+        let started = std::mem::replace(&mut self.started, true);
+        let (text, end_of_header) = match self.format {
+            Format::Table if !self.long => return Ok(short(&sas)),
+            Format::Table => return Ok(format!("{}{}", if started { "\n" } else { "" }, long(&sas))),
+            Format::Json => (json(&sas)?, "[\n"),
+            Format::Tsv => (rows(&sas).tsv(), "\n"),
+        };
+        Ok(match text.split_once(end_of_header).filter(|_| started) {
+            Some((_, body)) => body.to_owned(),
+            None => text,
+        })
+    }
 }
 
 pub fn short(sas: &Sas) -> String {
@@ -193,4 +252,29 @@ fn rows(sas: &Sas) -> Rows {
         }
     }
     rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::tests::sa;
+    use crate::output::Output;
+
+    #[test]
+    fn pages_render_like_one_document() {
+        let sas = |count: usize| Sas { sas: vec![sa(); count] };
+        for (format, is_long) in
+            [(Format::Table, false), (Format::Table, true), (Format::Json, false), (Format::Tsv, false)]
+        {
+            for pages in [&[0][..], &[0, 0], &[1], &[0, 2, 0, 1, 3, 0]] {
+                let mut listing = Listing::new(format, is_long);
+                let parts: Vec<String> =
+                    pages.iter().map(|&count| listing.add(sas(count)).unwrap()).collect();
+                assert!(parts.iter().all(|part| part.is_empty() || part.ends_with('\n')));
+                let human = if is_long { long } else { short };
+                let whole = Output::new(format, false).render(&sas(pages.iter().sum()), human, rows).unwrap();
+                assert_eq!(parts.concat() + &listing.finish().unwrap(), whole, "{format:?}, {pages:?}");
+            }
+        }
+    }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ipsec::types::{ChildSpi, Segment};
+use ipsec::types::Segment;
 use prost::Message;
 use raft::state::NodeId;
 use raft::{Cluster, Role};
@@ -34,10 +34,6 @@ impl NodeStats {
 
     pub fn is_leaving(&self, segment: Segment) -> bool {
         is_bit_set(&self.leaving, segment)
-    }
-
-    pub fn child(&self, spi_in: ChildSpi) -> Option<&ChildCounters> {
-        self.children.iter().find(|child| child.spi_in == spi_in.0)
     }
 }
 

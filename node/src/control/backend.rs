@@ -8,6 +8,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use super::radius_restrictions::Support;
+use super::wire::SasPage;
 use crate::api;
 use crate::config::GatewaySource;
 use crate::error::UserError;
@@ -20,8 +21,12 @@ pub trait Backend: Send + Sync + 'static {
     fn status(&self) -> impl Future<Output = ControlResult<api::Status>> + Send;
     fn members(&self) -> impl Future<Output = ControlResult<api::Members>> + Send;
     fn segments(&self) -> impl Future<Output = ControlResult<api::Segments>> + Send;
-    /// Returns the IKE SAs of the whole cluster, optionally only of peers whose identity contains `peer`.
-    fn sas(&self, peer: Option<String>) -> impl Future<Output = ControlResult<api::Sas>> + Send;
+    /// Returns a page of the IKE SAs of the whole cluster, optionally only of peers whose identity contains `peer`.
+    fn sas(
+        &self,
+        peer: Option<&str>,
+        first_segment: u8,
+    ) -> impl Future<Output = ControlResult<SasPage>> + Send;
     /// Returns the ring of past events, which also allows following new ones.
     fn events(&self) -> &Events;
 

@@ -10,7 +10,8 @@ use crypto::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, VERSION};
+use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, SasPage, VERSION};
+use crate::api::Sas;
 use crate::error::{Exit, UserError};
 
 #[derive(Debug)]
@@ -37,6 +38,31 @@ impl Client {
             ReplyBody::Fault(user_error) => Err(user_error),
             ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
         }
+    }
+
+    /// Passes the IKE SAs to `each`, page by page, and waits up to `limit` for each page. Every page has its own
+    /// connection, because `each` may block for longer than the daemon keeps an idle one.
+    pub fn sas(
+        path: &Path,
+        peer: Option<String>,
+        limit: Duration,
+        mut each: impl FnMut(Sas) -> Result<(), UserError>,
+    ) -> Result<(), UserError> {
+        let mut next = Some(0);
+        while let Some(first_segment) = next {
+            let mut client = Client::connect(path)?;
+            let SasPage { sas, next: following } =
+                match client.call(Call::SasPage { peer: peer.clone(), first_segment }, limit) {
+                    // A daemon of an older release does not know the call.
+                    Err(error) if error.exit == Exit::Usage && first_segment == 0 => {
+                        return each(client.call(Call::Sas { peer }, limit)?);
+                    }
+                    page => page?,
+                };
+            each(Sas { sas })?;
+            next = following;
+        }
+        Ok(())
     }
 
     /// Passes every event to `each`, until it breaks or the daemon ends the stream.

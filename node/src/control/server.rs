@@ -118,6 +118,7 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
         };
         let done = match parse(&line) {
             Ok(Call::Events { follow }) => events(backend, follow, &mut read, &mut write).await,
+            Ok(Call::Sas { peer }) => all_sas(backend, peer.as_deref(), &mut write).await,
             Ok(call @ Call::Wait { .. }) => {
                 tokio::select! {
                     answer = execute_call(backend, call) => send_result(&mut write, answer).await,
@@ -203,7 +204,7 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Status => value(backend.status().await),
         Call::Members => value(backend.members().await),
         Call::Segments => value(backend.segments().await),
-        Call::Sas { peer } => value(backend.sas(peer).await),
+        Call::SasPage { peer, first_segment } => value(backend.sas(peer.as_deref(), first_segment).await),
         Call::Init { name } => value(backend.init(name).await),
         Call::CreateToken { ttl_ms, uses, role } => {
             value(backend.create_token(Duration::from_millis(ttl_ms), uses, role).await)
@@ -233,8 +234,8 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Upgrade => value(backend.upgrade().await),
         Call::MoveSegment { segment, node } => value(backend.move_segment(segment, node).await),
         Call::Wait { condition, timeout_ms } => value(wait(backend, condition, timeout_ms).await),
-        // Streamed by `events`.
-        Call::Events { .. } => Ok(Value::Null),
+        // Streamed by `events` and `all_sas`.
+        Call::Events { .. } | Call::Sas { .. } => Ok(Value::Null),
     }
 }
 
@@ -349,6 +350,28 @@ async fn wait<B: Backend>(
     }
 }
 
+/// Sends all IKE SAs as one reply, with only one page in memory. A failure after the first page closes the connection,
+/// so that the client cannot take a part for the whole.
+async fn all_sas<B: Backend>(backend: &B, peer: Option<&str>, write: &mut OwnedWriteHalf) -> io::Result<()> {
+    let mut page = match backend.sas(peer, 0).await {
+        Ok(page) => page,
+        Err(user_error) => return send(write, ReplyBody::Fault(user_error)).await,
+    };
+    let (mut text, mut separator) = (format!(r#"{{"v":{VERSION},"ok":{{"sas":["#).into_bytes(), "");
+    loop {
+        for sa in &page.sas {
+            text.extend_from_slice(std::mem::replace(&mut separator, ",").as_bytes());
+            serde_json::to_writer(&mut text, sa)?;
+        }
+        let Some(next) = page.next else { break };
+        send_octets(write, &std::mem::take(&mut text)).await?;
+        page =
+            backend.sas(peer, next).await.map_err(|user_error| io::Error::other(user_error.to_string()))?;
+    }
+    text.extend_from_slice(b"]}}\n");
+    send_octets(write, &text).await
+}
+
 /// Sends past events and, with `follow`, new ones until either side disconnects.
 async fn events<B: Backend>(
     backend: &B,
@@ -398,7 +421,11 @@ async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Value>) -
 }
 
 async fn send(write: &mut OwnedWriteHalf, body: ReplyBody) -> io::Result<()> {
-    timeout(WRITE_TIMEOUT, write.write_all(&body.to_line()))
+    send_octets(write, &body.to_line()).await
+}
+
+async fn send_octets(write: &mut OwnedWriteHalf, octets: &[u8]) -> io::Result<()> {
+    timeout(WRITE_TIMEOUT, write.write_all(octets))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }

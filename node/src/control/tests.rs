@@ -20,6 +20,8 @@ use crate::control::radius_restrictions::Support;
 use crate::error::{Exit, StartError, UserError};
 use crate::observe::{Event, Events, Observe};
 
+mod sas;
+
 /// A fake daemon with one node, one tunnel and an in-memory configuration history.
 #[derive(Debug)]
 pub(crate) struct Fake {
@@ -182,9 +184,10 @@ impl Backend for Fake {
         Ok(segments())
     }
 
-    async fn sas(&self, peer: Option<String>) -> ControlResult<api::Sas> {
-        let fits = |sa: &api::IkeSa| peer.as_ref().is_none_or(|peer| sa.peer_id.contains(peer));
-        Ok(api::Sas { sas: vec![sa()].into_iter().filter(fits).collect() })
+    /// Returns three pages, of which the second is empty.
+    async fn sas(&self, peer: Option<&str>, first: u8) -> ControlResult<super::wire::SasPage> {
+        let sas = (first != 1 && peer.is_none_or(|peer| sa().peer_id.contains(peer))).then(sa);
+        Ok(super::wire::SasPage { sas: sas.into_iter().collect(), next: (first < 2).then_some(first + 1) })
     }
 
     fn events(&self) -> &Events {
@@ -392,9 +395,6 @@ async fn read_calls_round_trip() {
     assert_eq!(daemon.call::<api::Status>(Call::Status).await.unwrap(), status());
     assert_eq!(daemon.call::<api::Members>(Call::Members).await.unwrap(), members());
     assert_eq!(daemon.call::<api::Segments>(Call::Segments).await.unwrap(), segments());
-    let sas = |peer: Option<&str>| Call::Sas { peer: peer.map(str::to_owned) };
-    assert_eq!(daemon.call::<api::Sas>(sas(None)).await.unwrap().sas, [sa()]);
-    assert_eq!(daemon.call::<api::Sas>(sas(Some("bob"))).await.unwrap().sas, []);
 }
 
 #[tokio::test]

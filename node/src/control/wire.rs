@@ -3,6 +3,8 @@
 //! ```text
 //!   > {"v":1,"call":{"sas":{"peer":"anna"}}}
 //!   < {"v":1,"ok":{"sas":[…]}}            or   {"v":1,"fault":{"exit":"not-found","what":"…"}}
+//!   > {"v":1,"call":{"sas_page":{"peer":null,"first_segment":0}}}
+//!   < {"v":1,"ok":{"sas":[…],"next":3}}   repeated with `next` as the first segment, until it is null
 //!   > {"v":1,"call":{"events":{"follow":true}}}
 //!   < {"v":1,"event":{"at":"…","kind":"ike",…}}   repeated; then, without `follow`, {"v":1,"ok":null}
 //! ```
@@ -13,7 +15,7 @@ use crypto::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::api::{Condition, SaRef, Vote};
+use crate::api::{Condition, IkeSa, SaRef, Vote};
 use crate::config::GatewaySource;
 use crate::error::UserError;
 
@@ -38,6 +40,7 @@ pub enum Call {
     Members,
     Segments,
     Sas { peer: Option<String> },
+    SasPage { peer: Option<String>, first_segment: u8 },
     Events { follow: bool },
     Init { name: String },
     CreateToken { ttl_ms: u64, uses: u32, role: Vote },
@@ -84,6 +87,14 @@ impl ReplyBody {
         line.push(b'\n');
         line
     }
+}
+
+/// The reply to `Call::SasPage`: the IKE SAs of some segments.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SasPage {
+    pub sas: Vec<IkeSa>,
+    /// The first segment of the next page, if there is one.
+    pub next: Option<u8>,
 }
 
 /// The wire form of a `GatewaySource`, with file contents in hexadecimal.

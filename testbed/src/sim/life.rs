@@ -165,7 +165,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
     let NodeContext { cluster: own, worker: datapath, gateway: active, monitor, .. } = context.clone();
     stats::register_handler(&rpc, own, datapath, active, monitor, mailboxes.clone());
     tokio::spawn(dispatch::run(reports, mailboxes.clone(), observe.clone()));
-    tokio::spawn(route(gateway.clone()));
+    tokio::spawn(route(gateway));
     // A node that fails to start must still be able to leave.
     let (name, peers) = (me.name.clone(), wires.links.peers());
     put(
@@ -173,7 +173,6 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
         LeaveContext {
             name,
             cluster: cluster.clone(),
-            gateway,
             worker,
             rpc,
             peers: peers.clone(),

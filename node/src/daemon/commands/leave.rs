@@ -22,7 +22,6 @@ use crate::cluster::propose::{proposal_error, propose};
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::StatsRequest;
-use crate::config::active::CurrentGateway;
 use crate::control::ControlResult;
 use crate::daemon::Daemon;
 use crate::daemon::commands::membership::LOSE_QUORUM;
@@ -41,7 +40,6 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct LeaveContext {
     pub name: String,
     pub cluster: Cluster,
-    pub gateway: CurrentGateway,
     pub worker: DatapathHandle,
     pub rpc: Rpc,
     pub peers: watch::Receiver<Peers>,
@@ -61,7 +59,6 @@ impl Daemon {
         LeaveContext {
             name: self.config.name.clone(),
             cluster: cluster.clone(),
-            gateway: self.gateway.clone(),
             worker: self.worker.clone(),
             rpc: self.rpc.clone(),
             peers: self.links.peers(),
@@ -114,14 +111,8 @@ impl LeaveContext {
     pub async fn quorum_without(&self, node: NodeId) -> (Overview, api::Quorum) {
         let deadline = Instant::now() + LINK_TIMEOUT;
         loop {
-            let overview = Overview::gather(
-                &self.cluster,
-                &self.rpc,
-                &self.gateway,
-                &self.replication,
-                &StatsRequest::default(),
-            )
-            .await;
+            let overview =
+                Overview::gather(&self.cluster, &self.rpc, &self.replication, &StatsRequest::default()).await;
             let quorum = remaining_quorum(&overview, node);
             if quorum.has_quorum || quorum.voters == 0 || Instant::now() >= deadline {
                 return (overview, quorum);

@@ -6,6 +6,7 @@ pub mod forward;
 pub mod initiate;
 pub mod leave;
 pub mod membership;
+mod sas;
 pub(crate) mod session_timeout;
 pub mod status;
 pub mod upgrade;
@@ -33,6 +34,7 @@ use crate::cluster::stats::StatsRequest;
 use crate::config::GatewaySource;
 use crate::config::active::source_of;
 use crate::control::radius_restrictions::Support;
+use crate::control::wire::SasPage;
 use crate::control::{Backend, Call, ConfigSource, ControlResult, Ready};
 use crate::daemon::Daemon;
 use crate::error::UserError;
@@ -88,12 +90,8 @@ impl Backend for Daemon {
         Ok(api::Segments { segments: overview?.segments(&load) })
     }
 
-    async fn sas(&self, peer: Option<String>) -> ControlResult<api::Sas> {
-        let overview = self.overview(StatsRequest { children: true, ..StatsRequest::default() }).await?;
-        let wanted = |record: &IkeRecord| {
-            peer.as_ref().is_none_or(|peer| record.peer_id.to_string().contains(peer.as_str()))
-        };
-        Ok(api::Sas { sas: overview.sas(self.clock.utc(), wanted) })
+    async fn sas(&self, peer: Option<&str>, first_segment: u8) -> ControlResult<SasPage> {
+        self.list_sas(peer, first_segment).await
     }
 
     fn events(&self) -> &Events {
@@ -406,7 +404,7 @@ impl Daemon {
 
     /// Gathers the replicated state and the statistics of all reachable nodes.
     pub async fn overview(&self, wanted: StatsRequest) -> ControlResult<Overview> {
-        Ok(Overview::gather(&self.member()?, &self.rpc, &self.gateway, &self.replication, &wanted).await)
+        Ok(Overview::gather(&self.member()?, &self.rpc, &self.replication, &wanted).await)
     }
 
     /// Finds a member by name or ID. Defaults to this node.

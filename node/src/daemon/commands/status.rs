@@ -1,11 +1,9 @@
-//! Builds the output of `status`, `members`, `segments` and `sas` from the replicated state and each node's statistics.
+//! Builds the output of `status`, `members` and `segments` from the replicated state and each node's statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ipsec::policy::Gateway;
-use ipsec::record::{ChildPhase, ChildRecord, IkeRecord, Phase, Side};
-use ipsec::types::{Millis, Segment};
+use ipsec::types::Segment;
 use raft::state::{Draining, Grant, Member, NodeId, State};
 use raft::store::Peer;
 use raft::{Cluster, RaftStatus};
@@ -16,17 +14,14 @@ use crate::cluster::replication::{Lag, ReplicationMonitor};
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
-use crate::config::active::CurrentGateway;
 use crate::control::radius_restrictions::Support;
 use crate::failover::load::ClusterLoad;
-use crate::observe::ike_events::words;
 
 /// A snapshot of all inputs to one status document.
 #[derive(Debug)]
 pub struct Overview {
     pub state: Arc<State>,
     pub raft: RaftStatus,
-    pub gateway: Arc<Gateway>,
     /// Statistics of the nodes that responded, including this one.
     pub stats: BTreeMap<NodeId, NodeStats>,
     /// The nodes that responded but do not count as replicas.
@@ -42,7 +37,6 @@ impl Overview {
     pub async fn gather(
         cluster: &Cluster,
         rpc: &Rpc,
-        gateway: &CurrentGateway,
         replication: &ReplicationMonitor,
         wanted: &StatsRequest,
     ) -> Overview {
@@ -54,7 +48,6 @@ impl Overview {
         Overview {
             state: cluster.state(),
             raft: cluster.status(),
-            gateway: gateway.load().clone(),
             lagging: replication.observe(&nodes, &stats, Instant::now(), cluster.timing().lag_max()),
             stats,
             started: cluster.is_started(),
@@ -209,87 +202,12 @@ impl Overview {
         }
     }
 
-    /// Lists the matching IKE SAs. Ages are relative to `now`, in cluster time.
-    pub fn sas(&self, now: Millis, wanted: impl Fn(&IkeRecord) -> bool) -> Vec<api::IkeSa> {
-        self.state.records().filter(|record| wanted(record)).map(|record| self.ike_sa(record, now)).collect()
-    }
-
-    fn ike_sa(&self, record: &IkeRecord, now: Millis) -> api::IkeSa {
-        let (spi_i, spi_r) = record.spis();
-        let grant = self.state.segment(record.segment());
-        let age_s = now.since(record.established_at) / 1_000;
-        let rekey_s =
-            self.gateway.connection(&record.connection).map_or(0, |connection| connection.rekey_ms / 1_000);
-        let stats = grant.owner.and_then(|owner| self.stats.get(&owner.node));
-        let stale = self.state.stale();
-        api::IkeSa {
-            spi_i,
-            spi_r,
-            connection: record.connection.clone(),
-            peer_id: record.peer_id.to_string(),
-            peer_address: record.path.peer,
-            segment: record.segment().0,
-            owner: self.owner(&grant),
-            epoch: grant.epoch.0,
-            state: match record.phase {
-                Phase::Connecting => api::SaState::Connecting,
-                Phase::Established if stale.has_ike(record.spi) => api::SaState::Stale,
-                Phase::Established => api::SaState::Established,
-                Phase::Replaced { .. } => api::SaState::Rekeyed,
-                Phase::Closing { .. } => api::SaState::Closing,
-            },
-            suite: words::ike(&record.suite),
-            age_s,
-            rekey_in_s: (rekey_s > 0).then(|| rekey_s as i64 - age_s as i64),
-            message_ids: api::MessageIds { ours: record.next_request.0, theirs: record.expected.0 },
-            inner_addresses: record.inner_addresses.clone(),
-            initiator: match record.initiator {
-                Side::Us => api::Side::Us,
-                Side::Peer => api::Side::Peer,
-            },
-            children: record
-                .children
-                .iter()
-                .map(|child| child_sa(record, child, stale.has_child(child.spi_in), stats))
-                .collect(),
-        }
-    }
-
     pub fn name(&self, node: NodeId) -> Option<String> {
         self.state.members().get(node).map(|member| member.name.clone())
     }
 
     fn owner(&self, grant: &Grant) -> Option<String> {
         grant.owner.and_then(|owner| self.name(owner.node))
-    }
-}
-
-/// `stats` are the owner's statistics, if it responded.
-fn child_sa(record: &IkeRecord, child: &ChildRecord, stale: bool, stats: Option<&NodeStats>) -> api::ChildSa {
-    let counted = stats.and_then(|stats| stats.child(child.spi_in)).copied().unwrap_or_default();
-    let to_strings =
-        |selectors: &[ipsec::policy::Selector]| selectors.iter().map(ToString::to_string).collect();
-    api::ChildSa {
-        name: child.name.clone(),
-        spi_in: child.spi_in,
-        spi_out: child.spi_out,
-        suite: words::esp(&child.suite),
-        encap: if record.path.encapsulates() { api::Encap::Udp } else { api::Encap::Esp },
-        state: match child.phase {
-            ChildPhase::Live if stale => api::SaState::Stale,
-            ChildPhase::Live => api::SaState::Established,
-            ChildPhase::Replaced => api::SaState::Rekeyed,
-            ChildPhase::Closing { .. } => api::SaState::Closing,
-        },
-        local_ts: to_strings(&child.local_ts),
-        remote_ts: to_strings(&child.remote_ts),
-        packets_in: counted.packets_in,
-        packets_out: counted.packets_out,
-        bytes_in: counted.octets_in,
-        bytes_out: counted.octets_out,
-        next_number: counted.next_number.max(child.block.first.0),
-        reserved: child.granted.0,
-        drops: Default::default(),
     }
 }
 

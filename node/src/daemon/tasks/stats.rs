@@ -1,11 +1,14 @@
 //! Answers other nodes' requests for this node's statistics (`cluster::stats`).
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ipsec::types::ChildSpi;
+use ipsec::types::{ChildSpi, Segment};
 use raft::Cluster;
+use raft::blocking::run_blocking;
 use raft::state::State;
+use tokio::sync::Mutex;
 
 use crate::cluster::replication::ReplicaStats;
 use crate::cluster::rpc::{Method, Rpc};
@@ -27,9 +30,11 @@ pub fn register_handler(
     peer_monitor: PeerMonitor,
     mailboxes: Mailboxes,
 ) {
+    let last_digest = LastDigest::default();
     rpc.register(Method::Stats, move |_, wanted: StatsRequest| {
         let (cluster, worker, gateway) = (cluster.clone(), worker.clone(), gateway.clone());
-        let (peer_monitor, mailboxes) = (peer_monitor.clone(), mailboxes.clone());
+        let (peer_monitor, mailboxes, last_digest) =
+            (peer_monitor.clone(), mailboxes.clone(), last_digest.clone());
         async move {
             // A configuration counts as applied only once it is active.
             let has = |state: &State| state.applied() >= wanted.applied && gateway.is_up_to_date(state);
@@ -37,6 +42,11 @@ pub fn register_handler(
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
             let mut figures = local_stats(&cluster, &worker, &mailboxes, peer_monitor.is_isolated(), &wanted);
+            if wanted.digest
+                && let Some((applied, digest)) = last_digest.update(&cluster).await
+            {
+                (figures.applied, figures.digest) = (applied, digest.to_vec());
+            }
             figures.enforced_revision = Some(gateway.load().revision);
             figures.config_problem = gateway.problem();
             if wanted.host {
@@ -47,7 +57,28 @@ pub fn register_handler(
     });
 }
 
-/// Collects this node's statistics.
+/// The last digest and its state. Every node asks for the digest periodically, and an idle cluster computes it once.
+#[derive(Clone, Default)]
+struct LastDigest(Arc<Mutex<(Weak<State>, [u8; 32])>>);
+
+impl LastDigest {
+    /// Returns the applied index and digest of the current state, or `None` if the runtime is shutting down.
+    async fn update(&self, cluster: &Cluster) -> Option<(u64, [u8; 32])> {
+        let mut last = self.0.clone().lock_owned().await;
+        let state = cluster.state();
+        if last.0.ptr_eq(&Arc::downgrade(&state)) {
+            return Some((state.applied(), last.1));
+        }
+        // The task owns the lock, so its result is kept even if the requester has stopped waiting.
+        let compute = move || {
+            *last = (Arc::downgrade(&state), state.digest());
+            (state.applied(), last.1)
+        };
+        run_blocking(compute).await.ok()
+    }
+}
+
+/// Collects this node's statistics, except for the digest.
 fn local_stats(
     cluster: &Cluster,
     worker: &DatapathHandle,
@@ -67,14 +98,15 @@ fn local_stats(
             next_number: stats.next_number.load(Relaxed),
         })
     };
-    let served = state.records().filter(|record| mailboxes.get(record.segment()).is_some());
-    let children = served.flat_map(|record| &record.children).filter(|_| wanted.children);
+    let range = wanted.first_segment..=wanted.last_segment.unwrap_or(u32::MAX);
+    let listed = Segment::all().filter(|segment| wanted.children && range.contains(&segment.0.into()));
+    let served = listed.filter(|&segment| mailboxes.get(segment).is_some());
+    let children = served.flat_map(|segment| state.records_of(segment)).flat_map(|record| &record.children);
     NodeStats {
         role: role_number(raft.role),
         term: raft.term,
         committed: raft.committed,
         applied: state.applied(),
-        digest: if wanted.digest { state.digest().to_vec() } else { Vec::new() },
         served: bitmap(|segment| mailboxes.get(segment).is_some()),
         leaving: bitmap(|segment| mailboxes.is_leaving(segment)),
         children: children.filter_map(|child| of_child(child.spi_in)).collect(),

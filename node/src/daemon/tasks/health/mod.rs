@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of checks for which an always-on connection may be down before it is reported.
 const DOWN_CHECKS_MAX: u32 = 6;
 
-/// Number of checks between comparisons of the nodes' digests. Each digest reads the whole state.
+/// Number of checks between comparisons of the nodes' digests. A node whose state has changed must compute a new one.
 const DIGEST_EVERY: u32 = 20;
 
 /// A flush slower than this at the 99th percentile delays commits, and therefore IKE replies.
@@ -120,9 +120,9 @@ impl HealthChecker {
     async fn check(&mut self, context: &HealthContext, cluster: &Cluster) {
         let digest = self.checks.is_multiple_of(DIGEST_EVERY);
         self.checks = self.checks.wrapping_add(1);
-        let HealthContext { rpc, gateway, replication, .. } = context;
+        let HealthContext { rpc, replication, .. } = context;
         let wanted = StatsRequest { digest, ..StatsRequest::default() };
-        let overview = Overview::gather(cluster, rpc, gateway, replication, &wanted).await;
+        let overview = Overview::gather(cluster, rpc, replication, &wanted).await;
         self.check_peers(context, &overview, digest);
         let raft = cluster.status();
         self.update_metrics(context.observe.metrics(), cluster, &raft);
