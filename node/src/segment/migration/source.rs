@@ -13,7 +13,7 @@ use crate::datapath::held::DigestKey;
 use crate::segment::supervisor::SupervisorRequest;
 
 /// Child SAs in the segments that move together. Their state takes a few milliseconds to transfer.
-const GROUP_CHILDREN_MAX: u64 = 800;
+const GROUP_CHILDREN_MAX: u64 = 400;
 
 impl Migrator {
     /// Moves the owned `segments`, at the given epochs, to `to`. On error, this node continues to serve those that have
@@ -188,8 +188,8 @@ mod tests {
     fn groups_are_bounded_by_child_sas() {
         for (children, lengths) in [
             (&[0, 0, 0, 0][..], &[4][..]),
-            (&[400, 400, 400, 400, 400], &[2, 2, 1]),
-            (&[1, 5_000, 1, 799, 1], &[1, 1, 2, 1]),
+            (&[200, 200, 200, 200, 200], &[2, 2, 1]),
+            (&[1, 5_000, 1, 399, 1], &[1, 1, 2, 1]),
         ] {
             let segments: Vec<_> = Segment::all().take(children.len()).map(|it| (it, Epoch(1))).collect();
             let groups = split(segments.clone(), |segment| children[usize::from(segment.0)]);
