@@ -1,14 +1,15 @@
-//! Manages pontoon's own nf_tables table over netlink, without the `nft` program.
+//! Manages pontoon's own nf_tables tables over netlink, without the `nft` program.
 //!
 //! ```text
 //!   Table ── commit([Set, Chain, Rule, Put, Take, Clear ...]) ──> the kernel applies all changes or none
 //! ```
 //!
-//! A table from `create` belongs to its socket (`flags owner`, Linux 5.12): other programs cannot change it, and it is
-//! removed when the process ends. A table from `persistent` has no owner and outlives the process. Only the subset that
-//! steering needs is implemented: sets and maps with fixed-length keys and values, and rules of a few expressions over
-//! one register. Messages and attributes follow linux/netfilter/nf_tables.h.
+//! A table from `create` or `netdev` belongs to its socket (`flags owner`, Linux 5.12): other programs cannot change it,
+//! and it is removed when the process ends. A table from `persistent` has no owner and outlives the process. Only the
+//! subset that steering needs is implemented: sets and maps with fixed-length keys and values, counters, and rules of a
+//! few expressions over one register. Messages and attributes follow linux/netfilter/nf_tables.h.
 
+mod expression;
 mod persistent;
 
 use std::fmt;
@@ -17,13 +18,17 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// The key type of a set or map.
+pub use expression::Expression;
+pub use persistent::Count;
+
+/// The type of the keys or values of a set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
     /// A 32-bit number in host byte order.
     Number,
     Ipv4,
     Ipv6,
+    Mac,
 }
 
 impl Key {
@@ -33,11 +38,15 @@ impl Key {
             Key::Number => (TYPE_MARK, NUMBER_LEN),
             Key::Ipv4 => (TYPE_IPV4, 4),
             Key::Ipv6 => (TYPE_IPV6, 16),
+            Key::Mac => (TYPE_MAC, 6),
         }
     }
 }
 
 const NUMBER_LEN: u32 = 4;
+
+/// Later than the ingress filters of a host, which conventionally have priority 0 or less.
+const INGRESS_PRIORITY: libc::c_int = 500;
 
 /// Timeout for the kernel's reply to a commit.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,21 +57,32 @@ const COMMIT_LEN_MAX: usize = 128 * 1_024;
 /// A change to a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A set of keys or, with `maps`, a map from keys to numbers. With `intervals`, keys are start and end pairs.
+    /// A set of keys or, with a `value` type, a map.
     Set {
         name: &'static str,
         key: Key,
-        maps: bool,
-        intervals: bool,
+        value: Option<Key>,
+        kind: SetKind,
     },
     /// A base chain with policy accept.
     Chain {
         name: &'static str,
         hook: Hook,
     },
+    /// A chain that only `Expression::Goto` enters.
+    Target {
+        name: &'static str,
+    },
+    Counter {
+        name: &'static str,
+    },
     Rule {
         chain: &'static str,
         expressions: Vec<Expression>,
+    },
+    /// Removes all rules.
+    Flush {
+        chain: &'static str,
     },
     Put {
         set: &'static str,
@@ -78,9 +98,21 @@ pub enum Change {
     },
 }
 
-/// The netfilter hook of a chain.
+/// The way in which a set stores its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SetKind {
+    Plain,
+    /// Keys are start and end pairs.
+    Intervals,
+    /// Keys are added by `Expression::Refresh`, and expire.
+    Expiring,
+}
+
+/// The netfilter hook of a chain.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hook {
+    /// Frames that the named device receives, after the host's own ingress filters. Only in a `netdev` table.
+    Ingress(String),
     /// After defragmentation, before connection tracking and all other processing.
     Prerouting,
     Forward,
@@ -93,55 +125,29 @@ pub enum Hook {
 pub struct Element {
     pub key: Vec<u8>,
     /// The value, for a map.
-    pub number: Option<u32>,
+    pub value: Option<Vec<u8>>,
     /// True for the first key past the end of an interval.
     pub is_end: bool,
 }
 
-/// One step of a rule. All steps use the same register; a failed comparison or lookup ends the rule.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Expression {
-    /// Loads packet metadata (`NFT_META_...`).
-    Meta(u32),
-    /// Sets the packet's type (`PACKET_HOST`).
-    SetPacketType(u32),
-    /// Loads bytes at an offset from the network header.
-    Network {
-        at: u32,
-        len: u32,
-    },
-    /// Loads bytes at an offset from the transport header.
-    Transport {
-        at: u32,
-        len: u32,
-    },
-    /// Loads the route type of the destination (`RTN_LOCAL`, ...).
-    DestinationType,
-    Is(Vec<u8>),
-    IsNot(Vec<u8>),
-    Load(Vec<u8>),
-    In(&'static str),
-    /// Replaces the register with the map's value for it. The value passes through the packet's priority, which is
-    /// reset on forwarding, because `nft` aborts when it lists a rule with one lookup feeding another.
-    Map(&'static str),
-    Accept,
-    Drop,
-}
+impl Element {
+    /// Returns an element of a set, or the key by which one is taken from a map.
+    pub fn key(key: impl Into<Vec<u8>>) -> Element {
+        Element { key: key.into(), value: None, is_end: false }
+    }
 
-impl Expression {
-    /// Matches packets on the named device. `key` is `NFT_META_IIFNAME` or `NFT_META_OIFNAME`. Unlike an index, the name
-    /// still matches after the device has been created again.
-    pub fn device(key: libc::c_int, name: &str) -> [Expression; 2] {
-        let mut padded = name.as_bytes().to_vec();
-        padded.resize(libc::IFNAMSIZ, 0);
-        [Expression::Meta(key as u32), Expression::Is(padded)]
+    pub fn entry(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Element {
+        Element { key: key.into(), value: Some(value.into()), is_end: false }
     }
 }
 
-/// A connection to one table of the `inet` family.
+/// A connection to one table.
 pub struct Table {
     socket: Socket,
     name: String,
+    /// `NFPROTO_INET` or `NFPROTO_NETDEV`.
+    family: libc::c_int,
+    is_owned: bool,
     sequence: u32,
 }
 
@@ -149,16 +155,17 @@ impl Table {
     /// Creates the table for IPv4 and IPv6. Needs CAP_NET_ADMIN in the network namespace of the calling thread. Fails
     /// with EPERM if another process owns a table of that name.
     pub fn create(name: &str) -> io::Result<Table> {
-        let mut table = Table::connect(name)?;
-        let make = message(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, |body| {
-            body.text(TABLE_NAME, name);
-            body.number(TABLE_FLAGS, TABLE_F_OWNER);
-        });
-        table.send(vec![make])?;
+        let mut table = Table::connect(name, libc::NFPROTO_INET, true)?;
+        table.send(vec![table.new_table()])?;
         Ok(table)
     }
 
-    fn connect(name: &str) -> io::Result<Table> {
+    /// Connects to a table for device ingress. It does not exist until `replace` creates it.
+    pub fn netdev(name: &str) -> io::Result<Table> {
+        Table::connect(name, libc::NFPROTO_NETDEV, true)
+    }
+
+    fn connect(name: &str, family: libc::c_int, is_owned: bool) -> io::Result<Table> {
         let socket = Socket::new(
             Domain::from(libc::AF_NETLINK),
             Type::RAW,
@@ -166,7 +173,7 @@ impl Table {
         )?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.set_send_buffer_size(4 * COMMIT_LEN_MAX)?;
-        Ok(Table { socket, name: name.to_owned(), sequence: 0 })
+        Ok(Table { socket, name: name.to_owned(), family, is_owned, sequence: 0 })
     }
 
     /// Applies the changes atomically. A commit larger than `COMMIT_LEN_MAX` is split into several transactions.
@@ -189,19 +196,20 @@ impl Table {
     fn write(&self, change: &Change) -> Vec<Vec<u8>> {
         let table = self.name.as_str();
         match change {
-            Change::Set { name, key, maps, intervals } => {
+            Change::Set { name, key, value, kind } => {
                 let (key_type, key_len) = key.kind();
-                vec![message(libc::NFT_MSG_NEWSET, NLM_F_CREATE, |body| {
-                    let mut flags = 0;
+                vec![self.message(libc::NFT_MSG_NEWSET, NLM_F_CREATE, |body| {
+                    let mut flags = match kind {
+                        SetKind::Plain => 0,
+                        SetKind::Intervals => libc::NFT_SET_INTERVAL as u32,
+                        SetKind::Expiring => (libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL) as u32,
+                    };
                     body.text(SET_TABLE, table);
                     body.text(SET_NAME, name);
-                    if *maps {
+                    if let Some((value_type, value_len)) = value.map(Key::kind) {
                         flags |= libc::NFT_SET_MAP as u32;
-                        body.number(SET_DATA_TYPE, TYPE_MARK);
-                        body.number(SET_DATA_LEN, NUMBER_LEN);
-                    }
-                    if *intervals {
-                        flags |= libc::NFT_SET_INTERVAL as u32;
+                        body.number(SET_DATA_TYPE, value_type);
+                        body.number(SET_DATA_LEN, value_len);
                     }
                     body.number(SET_FLAGS, flags);
                     body.number(SET_KEY_TYPE, key_type);
@@ -209,23 +217,43 @@ impl Table {
                     body.number(SET_ID, 1);
                 })]
             }
-            Change::Chain { name, hook } => vec![message(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
-                let (number, priority) = match hook {
-                    Hook::Prerouting => (libc::NF_INET_PRE_ROUTING, libc::NF_IP_PRI_RAW),
-                    Hook::Forward => (libc::NF_INET_FORWARD, libc::NF_IP_PRI_FILTER),
-                    Hook::Output => (libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_FILTER),
-                };
+            Change::Chain { name, hook } => {
+                vec![self.message(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
+                    let (number, priority) = match hook {
+                        Hook::Ingress(_) => (libc::NF_NETDEV_INGRESS, INGRESS_PRIORITY),
+                        Hook::Prerouting => (libc::NF_INET_PRE_ROUTING, libc::NF_IP_PRI_RAW),
+                        Hook::Forward => (libc::NF_INET_FORWARD, libc::NF_IP_PRI_FILTER),
+                        Hook::Output => (libc::NF_INET_LOCAL_OUT, libc::NF_IP_PRI_FILTER),
+                    };
+                    body.text(CHAIN_TABLE, table);
+                    body.text(CHAIN_NAME, name);
+                    body.nested(CHAIN_HOOK, |body| {
+                        body.number(HOOK_NUMBER, number as u32);
+                        body.number(HOOK_PRIORITY, priority as u32);
+                        if let Hook::Ingress(device) = hook {
+                            body.text(HOOK_DEVICE, device);
+                        }
+                    });
+                    body.number(CHAIN_POLICY, libc::NF_ACCEPT as u32);
+                    body.text(CHAIN_TYPE, "filter");
+                })]
+            }
+            Change::Target { name } => vec![self.message(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
                 body.text(CHAIN_TABLE, table);
                 body.text(CHAIN_NAME, name);
-                body.nested(CHAIN_HOOK, |hook| {
-                    hook.number(HOOK_NUMBER, number as u32);
-                    hook.number(HOOK_PRIORITY, priority as u32);
-                });
-                body.number(CHAIN_POLICY, libc::NF_ACCEPT as u32);
-                body.text(CHAIN_TYPE, "filter");
+            })],
+            Change::Counter { name } => vec![self.message(libc::NFT_MSG_NEWOBJ, NLM_F_CREATE, |body| {
+                body.text(OBJ_TABLE, table);
+                body.text(OBJ_NAME, name);
+                body.number(OBJ_TYPE, OBJECT_COUNTER);
+                body.nested(OBJ_DATA, |_| {});
+            })],
+            Change::Flush { chain } => vec![self.message(libc::NFT_MSG_DELRULE, 0, |body| {
+                body.text(RULE_TABLE, table);
+                body.text(RULE_CHAIN, chain);
             })],
             Change::Rule { chain, expressions } => {
-                vec![message(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |body| {
+                vec![self.message(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |body| {
                     body.text(RULE_TABLE, table);
                     body.text(RULE_CHAIN, chain);
                     body.nested(RULE_EXPRESSIONS, |list| {
@@ -236,18 +264,40 @@ impl Table {
             Change::Put { set, elements } => elements
                 .chunks(ELEMENTS_PER_MESSAGE)
                 .map(|part| {
-                    message(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, |body| list(body, table, set, part))
+                    self.message(libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE, |body| list(body, table, set, part))
                 })
                 .collect(),
             Change::Take { set, elements } => elements
                 .chunks(ELEMENTS_PER_MESSAGE)
-                .map(|part| message(libc::NFT_MSG_DELSETELEM, 0, |body| list(body, table, set, part)))
+                .map(|part| self.message(libc::NFT_MSG_DELSETELEM, 0, |body| list(body, table, set, part)))
                 .collect(),
-            Change::Clear { set } => vec![message(libc::NFT_MSG_DELSETELEM, 0, |body| {
+            Change::Clear { set } => vec![self.message(libc::NFT_MSG_DELSETELEM, 0, |body| {
                 body.text(LIST_TABLE, table);
                 body.text(LIST_SET, set);
             })],
         }
+    }
+
+    fn new_table(&self) -> Vec<u8> {
+        self.message(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, |body| {
+            body.text(TABLE_NAME, &self.name);
+            if self.is_owned {
+                body.number(TABLE_FLAGS, TABLE_F_OWNER);
+            }
+        })
+    }
+
+    fn message(&self, kind: libc::c_int, flags: u16, fill: impl FnOnce(&mut Body)) -> Vec<u8> {
+        let mut body = Body(Vec::with_capacity(256));
+        body.0.extend([0; 4]);
+        body.0.extend(((libc::NFNL_SUBSYS_NFTABLES as u16) << 8 | kind as u16).to_ne_bytes());
+        body.0.extend((flags | libc::NLM_F_REQUEST as u16).to_ne_bytes());
+        body.0.extend([0; 8]);
+        body.0.extend([self.family as u8, libc::NFNETLINK_V0 as u8, 0, 0]);
+        fill(&mut body);
+        let len = body.0.len() as u32;
+        body.0[..4].copy_from_slice(&len.to_ne_bytes());
+        body.0
     }
 
     /// Sends one transaction. The kernel acknowledges the last message after applying all of them.
@@ -304,89 +354,6 @@ impl fmt::Debug for Table {
     }
 }
 
-impl Expression {
-    fn write(&self, list: &mut Body) {
-        let mut put = |name: &str, data: &dyn Fn(&mut Body)| {
-            list.nested(LIST_ELEM, |expression| {
-                expression.text(EXPR_NAME, name);
-                expression.nested(EXPR_DATA, |body| data(body));
-            });
-        };
-        let value = |body: &mut Body, kind: u16, octets: &[u8]| {
-            body.nested(kind, |data| data.octets(DATA_VALUE, octets));
-        };
-        let payload = |body: &mut Body, base: libc::c_int, at: u32, len: u32| {
-            body.number(PAYLOAD_DREG, REGISTER);
-            body.number(PAYLOAD_BASE, base as u32);
-            body.number(PAYLOAD_OFFSET, at);
-            body.number(PAYLOAD_LEN, len);
-        };
-        let verdict = |body: &mut Body, code: libc::c_int| {
-            body.number(IMMEDIATE_DREG, REGISTER_VERDICT);
-            body.nested(IMMEDIATE_DATA, |data| {
-                data.nested(DATA_VERDICT, |verdict| verdict.number(VERDICT_CODE, code as u32));
-            });
-        };
-        let compare = |body: &mut Body, operation: u32, octets: &[u8]| {
-            body.number(CMP_SREG, REGISTER);
-            body.number(CMP_OP, operation);
-            value(body, CMP_DATA, octets);
-        };
-        let load = |body: &mut Body, octets: &[u8]| {
-            body.number(IMMEDIATE_DREG, REGISTER);
-            value(body, IMMEDIATE_DATA, octets);
-        };
-        match self {
-            Expression::Meta(key) => put("meta", &|body| {
-                body.number(META_DREG, REGISTER);
-                body.number(META_KEY, *key);
-            }),
-            Expression::SetPacketType(kind) => {
-                put("immediate", &|body| load(body, &[*kind as u8]));
-                put("meta", &|body| {
-                    body.number(META_KEY, libc::NFT_META_PKTTYPE as u32);
-                    body.number(META_SREG, REGISTER);
-                });
-            }
-            Expression::Network { at, len } => {
-                put("payload", &|body| payload(body, libc::NFT_PAYLOAD_NETWORK_HEADER, *at, *len));
-            }
-            Expression::Transport { at, len } => {
-                put("payload", &|body| payload(body, libc::NFT_PAYLOAD_TRANSPORT_HEADER, *at, *len));
-            }
-            Expression::DestinationType => put("fib", &|body| {
-                body.number(FIB_DREG, REGISTER);
-                body.number(FIB_RESULT, FIB_RESULT_ADDRTYPE);
-                body.number(FIB_FLAGS, FIB_F_DADDR);
-            }),
-            Expression::Is(octets) => put("cmp", &|body| compare(body, libc::NFT_CMP_EQ as u32, octets)),
-            Expression::IsNot(octets) => put("cmp", &|body| compare(body, libc::NFT_CMP_NEQ as u32, octets)),
-            Expression::Load(octets) => put("immediate", &|body| load(body, octets)),
-            Expression::In(set) => put("lookup", &|body| {
-                body.text(LOOKUP_SET, set);
-                body.number(LOOKUP_SREG, REGISTER);
-            }),
-            Expression::Map(set) => {
-                put("lookup", &|body| {
-                    body.text(LOOKUP_SET, set);
-                    body.number(LOOKUP_SREG, REGISTER);
-                    body.number(LOOKUP_DREG, REGISTER);
-                });
-                put("meta", &|body| {
-                    body.number(META_KEY, libc::NFT_META_PRIORITY as u32);
-                    body.number(META_SREG, REGISTER);
-                });
-                put("meta", &|body| {
-                    body.number(META_DREG, REGISTER);
-                    body.number(META_KEY, libc::NFT_META_PRIORITY as u32);
-                });
-            }
-            Expression::Accept => put("immediate", &|body| verdict(body, libc::NF_ACCEPT)),
-            Expression::Drop => put("immediate", &|body| verdict(body, libc::NF_DROP)),
-        }
-    }
-}
-
 /// Maximum number of elements per message, whose element list is limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
@@ -397,8 +364,8 @@ fn list(body: &mut Body, table: &str, set: &str, elements: &[Element]) {
         for element in elements {
             list.nested(LIST_ELEM, |body| {
                 body.nested(ELEM_KEY, |key| key.octets(DATA_VALUE, &element.key));
-                if let Some(number) = element.number {
-                    body.nested(ELEM_DATA, |data| data.octets(DATA_VALUE, &number.to_ne_bytes()));
+                if let Some(value) = &element.value {
+                    body.nested(ELEM_DATA, |data| data.octets(DATA_VALUE, value));
                 }
                 if element.is_end {
                     body.number(ELEM_FLAGS, ELEM_INTERVAL_END);
@@ -410,19 +377,6 @@ fn list(body: &mut Body, table: &str, set: &str, elements: &[Element]) {
 
 /// struct nlmsghdr and struct nfgenmsg.
 const HEADER_LEN: usize = 16 + 4;
-
-fn message(kind: libc::c_int, flags: u16, fill: impl FnOnce(&mut Body)) -> Vec<u8> {
-    let mut body = Body(Vec::with_capacity(256));
-    body.0.extend([0; 4]);
-    body.0.extend(((libc::NFNL_SUBSYS_NFTABLES as u16) << 8 | kind as u16).to_ne_bytes());
-    body.0.extend((flags | libc::NLM_F_REQUEST as u16).to_ne_bytes());
-    body.0.extend([0; 8]);
-    body.0.extend([libc::NFPROTO_INET as u8, libc::NFNETLINK_V0 as u8, 0, 0]);
-    fill(&mut body);
-    let len = body.0.len() as u32;
-    body.0[..4].copy_from_slice(&len.to_ne_bytes());
-    body.0
-}
 
 /// Builds a batch begin or batch end message.
 fn frame(kind: libc::c_int) -> Vec<u8> {
@@ -487,13 +441,10 @@ impl Body {
 const NLM_F_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const NLM_F_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
-/// The single 16-byte data register (NFT_REG_1) and the verdict register.
-const REGISTER: u32 = libc::NFT_REG_1 as u32;
-const REGISTER_VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
-
 /// Data types that the kernel only stores; `nft` uses them to display keys and values.
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
+const TYPE_MAC: u32 = 9;
 const TYPE_MARK: u32 = 19;
 
 // Constants from linux/netfilter/nf_tables.h that the libc crate lacks.
@@ -507,6 +458,7 @@ const CHAIN_POLICY: u16 = 5;
 const CHAIN_TYPE: u16 = 7;
 const HOOK_NUMBER: u16 = 1;
 const HOOK_PRIORITY: u16 = 2;
+const HOOK_DEVICE: u16 = 3;
 const RULE_TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const RULE_EXPRESSIONS: u16 = 4;
@@ -526,28 +478,9 @@ const ELEM_KEY: u16 = 1;
 const ELEM_DATA: u16 = 2;
 const ELEM_FLAGS: u16 = 3;
 const ELEM_INTERVAL_END: u32 = 1;
-const EXPR_NAME: u16 = 1;
-const EXPR_DATA: u16 = 2;
 const DATA_VALUE: u16 = 1;
-const DATA_VERDICT: u16 = 2;
-const VERDICT_CODE: u16 = 1;
-const IMMEDIATE_DREG: u16 = 1;
-const IMMEDIATE_DATA: u16 = 2;
-const META_DREG: u16 = 1;
-const META_KEY: u16 = 2;
-const META_SREG: u16 = 3;
-const PAYLOAD_DREG: u16 = 1;
-const PAYLOAD_BASE: u16 = 2;
-const PAYLOAD_OFFSET: u16 = 3;
-const PAYLOAD_LEN: u16 = 4;
-const CMP_SREG: u16 = 1;
-const CMP_OP: u16 = 2;
-const CMP_DATA: u16 = 3;
-const LOOKUP_SET: u16 = 1;
-const LOOKUP_SREG: u16 = 2;
-const LOOKUP_DREG: u16 = 3;
-const FIB_DREG: u16 = 1;
-const FIB_RESULT: u16 = 2;
-const FIB_FLAGS: u16 = 3;
-const FIB_RESULT_ADDRTYPE: u32 = 3;
-const FIB_F_DADDR: u32 = 2;
+const OBJ_TABLE: u16 = 1;
+const OBJ_NAME: u16 = 2;
+const OBJ_TYPE: u16 = 3;
+const OBJ_DATA: u16 = 4;
+const OBJECT_COUNTER: u32 = 1;

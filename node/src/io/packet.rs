@@ -1,5 +1,5 @@
-//! A packet socket for one kind of Ethernet frame on one device, used to answer ARP and neighbour discovery and to test
-//! reception.
+//! A packet socket for one kind of Ethernet frame on one device or on all, used to answer ARP and neighbour discovery, to
+//! test reception, and to control forwarding in the kernel.
 //!
 //! A kernel filter ensures that the socket wakes only for the selected kind of frame. See packet(7).
 
@@ -22,7 +22,12 @@ pub enum Frames {
     /// IP packets of `TEST_PROTOCOL`.
     Test4,
     Test6,
+    /// Frames of `TEST_ETHERTYPE`.
+    TestEthertype,
 }
+
+/// The first EtherType for local experiments (RFC 7042, B.2).
+pub const TEST_ETHERTYPE: u16 = 0x88b5;
 
 /// An IP protocol number reserved for experiments (RFC 3692, 2.1), which hosts do not otherwise use.
 pub const TEST_PROTOCOL: u8 = 253;
@@ -35,14 +40,15 @@ pub struct PacketSocket {
 }
 
 impl PacketSocket {
-    /// Needs CAP_NET_RAW and a tokio runtime; works in the network namespace of the calling thread.
+    /// Needs CAP_NET_RAW and a tokio runtime; works in the network namespace of the calling thread. With `link` 0, the
+    /// socket receives from all devices and sends with `send_on`.
     pub fn open(link: u32, frames: Frames) -> io::Result<PacketSocket> {
         let link = i32::try_from(link).map_err(|_| io::ErrorKind::InvalidInput)?;
         // Protocol 0 receives nothing, so the filter is attached before the first frame can arrive.
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
         socket.set_nonblocking(true)?;
         socket.attach_filter(&filter(frames))?;
-        socket.bind(&address(link, frames)?)?;
+        socket.bind(&address(link, ethertype(frames) as u16)?)?;
         // SAFETY: the socket owns its descriptor, which stays open and unchanged until the `AsyncFd` is dropped.
         let socket = unsafe { AsyncFd::register(socket) }?;
         Ok(PacketSocket { socket, link })
@@ -98,6 +104,14 @@ impl PacketSocket {
             }
         }
     }
+
+    /// Sends a frame of any kind on the device with index `link`, without waiting for buffer space.
+    pub fn send_on(&self, link: u32, frame: &[u8]) -> io::Result<()> {
+        let (Ok(link), Some(&[high, low])) = (i32::try_from(link), frame.get(12..14)) else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        self.socket.get_ref().send_to(frame, &address(link, u16::from_be_bytes([high, low]))?).map(drop)
+    }
 }
 
 fn ethertype(frames: Frames) -> i32 {
@@ -105,17 +119,18 @@ fn ethertype(frames: Frames) -> i32 {
         Frames::Arp => libc::ETH_P_ARP,
         Frames::Test4 => libc::ETH_P_IP,
         Frames::Neighbour | Frames::Test6 => libc::ETH_P_IPV6,
+        Frames::TestEthertype => TEST_ETHERTYPE.into(),
     }
 }
 
-fn address(link: i32, frames: Frames) -> io::Result<SockAddr> {
+fn address(link: i32, ethertype: u16) -> io::Result<SockAddr> {
     // SAFETY: the storage is zeroed and larger than a `sockaddr_ll`, which has no padding that must be set and is
     // valid for all zeros; the length written is that of the type.
     let (_, address) = unsafe {
         SockAddr::try_init(|storage, len| {
             let address = storage.cast::<libc::sockaddr_ll>();
             (*address).sll_family = libc::AF_PACKET as u16;
-            (*address).sll_protocol = (ethertype(frames) as u16).to_be();
+            (*address).sll_protocol = ethertype.to_be();
             (*address).sll_ifindex = link;
             *len = mem::size_of::<libc::sockaddr_ll>() as libc::socklen_t;
             Ok(())
@@ -133,9 +148,9 @@ fn filter(frames: Frames) -> Vec<SockFilter> {
     let accept = SockFilter::new(RETURN, 0, 0, FRAME_LEN_MAX as u32);
     let reject = SockFilter::new(RETURN, 0, 0, 0);
     match frames {
-        Frames::Arp => vec![
+        Frames::Arp | Frames::TestEthertype => vec![
             SockFilter::new(LOAD_HALF, 0, 0, 12),
-            SockFilter::new(JUMP_EQUAL, 0, 1, libc::ETH_P_ARP as u32),
+            SockFilter::new(JUMP_EQUAL, 0, 1, ethertype(frames) as u32),
             accept,
             reject,
         ],

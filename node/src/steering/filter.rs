@@ -20,7 +20,8 @@ use std::net::IpAddr;
 use ipsec::policy::Selector;
 use ipsec::types::{Segment, Spi};
 
-use crate::io::nftables::{Change, Element, Expression, Hook, Key, Table};
+use super::ranges::octets;
+use crate::io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
 const TABLE: &str = "pontoon";
 const CHAIN: &str = "shared";
@@ -80,11 +81,16 @@ impl Filter {
         let mut table = Table::create(TABLE)?;
         let mut changes = vec![
             Change::Chain { name: CHAIN, hook: Hook::Prerouting },
-            Change::Set { name: OWNED, key: Key::Number, maps: false, intervals: false },
+            Change::Set { name: OWNED, key: Key::Number, value: None, kind: SetKind::Plain },
         ];
         for Family { hosts, sites, key, .. } in FAMILIES {
-            changes.push(Change::Set { name: hosts, key, maps: true, intervals: false });
-            changes.push(Change::Set { name: sites, key, maps: true, intervals: true });
+            changes.push(Change::Set { name: hosts, key, value: Some(Key::Number), kind: SetKind::Plain });
+            changes.push(Change::Set {
+                name: sites,
+                key,
+                value: Some(Key::Number),
+                kind: SetKind::Intervals,
+            });
         }
         for device in devices {
             changes.extend(FAMILIES.iter().flat_map(|family| family.rules(device)));
@@ -108,9 +114,7 @@ impl Filter {
     /// Replaces the set of segments whose packets are forwarded.
     pub fn set_owned(&mut self, owned: BTreeSet<Segment>) -> io::Result<()> {
         let elements = |segments: &mut dyn Iterator<Item = &Segment>| -> Vec<Element> {
-            segments
-                .map(|segment| Element { key: number_of(*segment), number: None, is_end: false })
-                .collect()
+            segments.map(|segment| Element::key(number_of(*segment))).collect()
         };
         let removed = elements(&mut self.owned.difference(&owned));
         let added = elements(&mut owned.difference(&self.owned));
@@ -164,7 +168,7 @@ impl Filter {
             for (&ip, &was) in before.iter().filter(|(ip, _)| ip.is_ipv6() == (index == 1)) {
                 let now = segment_of(self.hosts.get(&ip));
                 if was != now {
-                    removed.extend(was.map(|_| Element { key: octets(ip), number: None, is_end: false }));
+                    removed.extend(was.map(|_| Element::key(octets(ip))));
                     added.extend(now.map(|segment| to_segment(octets(ip), segment)));
                 }
             }
@@ -243,6 +247,9 @@ impl Family {
             vec![
                 destination(),
                 Expression::Map(map),
+                // The kernel resets the priority when it forwards the packet.
+                Expression::SetMeta(libc::NFT_META_PRIORITY as u32),
+                Expression::Meta(libc::NFT_META_PRIORITY as u32),
                 Expression::In(OWNED),
                 set_host_type,
                 Expression::Accept,
@@ -277,14 +284,7 @@ fn number_of(segment: Segment) -> Vec<u8> {
 }
 
 fn to_segment(key: Vec<u8>, segment: Segment) -> Element {
-    Element { key, number: Some(segment.0.into()), is_end: false }
-}
-
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
+    Element::entry(key, number_of(segment))
 }
 
 type Site<'a> = (&'a (IpAddr, IpAddr), &'a Vec<Spi>);
@@ -319,7 +319,7 @@ fn intervals<'a>(sites: impl Iterator<Item = Site<'a>>) -> Vec<Element> {
         open.extend(begin.into_iter().map(width));
         let now = open.first().map(|&(_, index)| sites[index].2);
         if now != current {
-            elements.extend(current.map(|_| Element { key: key(at), number: None, is_end: true }));
+            elements.extend(current.map(|_| Element { key: key(at), value: None, is_end: true }));
             elements.extend(now.map(|segment| to_segment(key(at), segment)));
             current = now;
         }
@@ -349,7 +349,8 @@ mod tests {
     /// Models the kernel's lookup in the elements.
     fn lookup(elements: &[Element], address: u32) -> Option<u32> {
         let below = elements.iter().take_while(|element| element.key[..] <= address.to_be_bytes()[..]);
-        below.last().filter(|element| !element.is_end).and_then(|element| element.number)
+        let value = below.last().filter(|element| !element.is_end)?.value.clone()?;
+        Some(u32::from_ne_bytes(value.try_into().unwrap()))
     }
 
     #[test]

@@ -18,9 +18,9 @@ use ipsec::policy::Network;
 use ipsec::spec::{PORT_IKE, PORT_NAT_T};
 
 use super::METRIC_OPEN;
-use super::ranges::{Ranges, predecessor, successor, supernets};
+use super::ranges::{Ranges, octets, predecessor, successor, supernets};
 use crate::io::netlink::{Route, Via};
-use crate::io::nftables::{Change, Element, Expression, Hook, Key, Table};
+use crate::io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
 const TABLE: &str = "pontoon_guard";
 const FORWARD: &str = "forward";
@@ -182,7 +182,7 @@ fn content(policy: &Policy, tun: &str) -> Vec<Change> {
             (family.direct_forward, &policy.direct_forward),
             (family.direct_output, &policy.direct_output),
         ] {
-            content.push(Change::Set { name, key: family.key, maps: false, intervals: true });
+            content.push(Change::Set { name, key: family.key, value: None, kind: SetKind::Intervals });
             content.push(Change::Put { set: name, elements: family.elements(ranges) });
         }
         for (chain, direct) in [(FORWARD, family.direct_forward), (OUTPUT, family.direct_output)] {
@@ -216,13 +216,7 @@ impl Family {
     /// Encodes each range as its first address and the address after its last. A range at the top of the address space
     /// has no end element.
     fn elements(&self, ranges: &Ranges) -> Vec<Element> {
-        let element = |ip: IpAddr, is_end| {
-            let key = match ip {
-                IpAddr::V4(ip) => ip.octets().to_vec(),
-                IpAddr::V6(ip) => ip.octets().to_vec(),
-            };
-            Element { key, number: None, is_end }
-        };
+        let element = |ip: IpAddr, is_end| Element { key: octets(ip), value: None, is_end };
         let own = ranges.iter().filter(|(first, _)| first.is_ipv4() == self.highest.is_ipv4());
         let bounds = own.map(|(first, last)| {
             [Some(element(first, false)), successor(last).map(|end| element(end, true))]

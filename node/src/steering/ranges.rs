@@ -13,6 +13,14 @@ pub(super) fn supernets(ip: IpAddr) -> impl Iterator<Item = Network> {
     (0..=width).rev().map(move |prefix| masked(ip, prefix))
 }
 
+/// Returns the address as it appears in a packet.
+pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
 /// Returns the next higher address of the same family.
 pub(super) fn successor(ip: IpAddr) -> Option<IpAddr> {
     offset(ip, 1)

@@ -1,5 +1,5 @@
-//! A table without an owner. It outlives the process, and other programs can change it, so it is replaced as a whole and
-//! read back to detect changes.
+//! Replaces a table as a whole, and reads it back to detect changes. Other programs can change a table without an owner,
+//! and the kernel removes the chains of a deleted device from any table.
 
 use std::io::{self, Read};
 
@@ -7,8 +7,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::{
     CHAIN_NAME, CHAIN_TABLE, Change, DATA_VALUE, ELEM_FLAGS, ELEM_INTERVAL_END, ELEM_KEY, Element,
-    HEADER_LEN, LIST_ELEM, LIST_ELEMENTS, LIST_SET, LIST_TABLE, NLM_F_CREATE, RULE_TABLE, TABLE_NAME, Table,
-    message, word,
+    HEADER_LEN, LIST_ELEM, LIST_ELEMENTS, LIST_SET, LIST_TABLE, OBJ_DATA, OBJ_NAME, OBJ_TABLE, OBJ_TYPE,
+    OBJECT_COUNTER, RULE_TABLE, TABLE_NAME, Table, word,
 };
 
 const DUMP: u16 = libc::NLM_F_DUMP as u16;
@@ -20,10 +20,20 @@ const NLMSG_HEADER_LEN: usize = 16;
 /// Larger than any datagram of a dump.
 const DATAGRAM_LEN_MAX: usize = 64 * 1_024;
 
+const COUNTER_BYTES: u16 = 1;
+const COUNTER_PACKETS: u16 = 2;
+
+/// The value of a named counter. An aggregate of the receive offload counts as one packet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Count {
+    pub packets: u64,
+    pub bytes: u64,
+}
+
 impl Table {
     /// Connects to the table `name`, which need not exist. Changes nothing.
     pub fn persistent(name: &str) -> io::Result<Table> {
-        Table::connect(name)
+        Table::connect(name, libc::NFPROTO_INET, false)
     }
 
     /// Replaces the table by one with the given content, in a single transaction: no packet sees a partial table.
@@ -49,20 +59,22 @@ impl Table {
     pub fn describe(&mut self, chains: &[&str]) -> io::Result<Vec<Vec<u8>>> {
         let table = self.name.clone();
         let mut parts =
-            self.query(message(libc::NFT_MSG_GETTABLE, ACK, |body| body.text(TABLE_NAME, &table)))?;
+            self.query(self.message(libc::NFT_MSG_GETTABLE, ACK, |body| body.text(TABLE_NAME, &table)))?;
         for chain in chains {
-            parts.extend(self.query(message(libc::NFT_MSG_GETCHAIN, ACK, |body| {
+            parts.extend(self.query(self.message(libc::NFT_MSG_GETCHAIN, ACK, |body| {
                 body.text(CHAIN_TABLE, &table);
                 body.text(CHAIN_NAME, chain);
             }))?);
         }
-        parts.extend(self.query(message(libc::NFT_MSG_GETRULE, DUMP, |body| body.text(RULE_TABLE, &table)))?);
+        parts.extend(
+            self.query(self.message(libc::NFT_MSG_GETRULE, DUMP, |body| body.text(RULE_TABLE, &table)))?,
+        );
         Ok(parts)
     }
 
     /// Returns the keys of a set in ascending order. Fails with `NotFound` if the table or the set is missing.
     pub fn elements(&mut self, set: &str) -> io::Result<Vec<Element>> {
-        let replies = self.query(message(libc::NFT_MSG_GETSETELEM, DUMP, |body| {
+        let replies = self.query(self.message(libc::NFT_MSG_GETSETELEM, DUMP, |body| {
             body.text(LIST_TABLE, &self.name);
             body.text(LIST_SET, set);
         }))?;
@@ -73,12 +85,23 @@ impl Table {
         Ok(elements)
     }
 
-    fn new_table(&self) -> Vec<u8> {
-        message(libc::NFT_MSG_NEWTABLE, NLM_F_CREATE, |body| body.text(TABLE_NAME, &self.name))
+    /// Reads a named counter.
+    pub fn count(&mut self, counter: &str) -> io::Result<Count> {
+        let replies = self.query(self.message(libc::NFT_MSG_GETOBJ, ACK, |body| {
+            body.text(OBJ_TABLE, &self.name);
+            body.text(OBJ_NAME, counter);
+            body.number(OBJ_TYPE, OBJECT_COUNTER);
+        }))?;
+        let data = replies.iter().flat_map(|reply| attributes(reply, OBJ_DATA)).next().unwrap_or_default();
+        let read = |kind| {
+            let value = attributes(data, kind).find_map(|value| value.try_into().ok());
+            value.map(u64::from_be_bytes).ok_or(io::ErrorKind::InvalidData)
+        };
+        Ok(Count { packets: read(COUNTER_PACKETS)?, bytes: read(COUNTER_BYTES)? })
     }
 
     fn delete_table(&self) -> Vec<u8> {
-        message(libc::NFT_MSG_DELTABLE, 0, |body| body.text(TABLE_NAME, &self.name))
+        self.message(libc::NFT_MSG_DELTABLE, 0, |body| body.text(TABLE_NAME, &self.name))
     }
 
     /// Sends a request with `DUMP` or `ACK` and returns the attributes of each reply.
@@ -107,7 +130,7 @@ fn read_element(element: &[u8]) -> Option<Element> {
     let key = attributes(attributes(element, ELEM_KEY).next()?, DATA_VALUE).next()?.to_vec();
     let flags = attributes(element, ELEM_FLAGS).find_map(|flags| flags.try_into().ok());
     let is_end = flags.is_some_and(|flags| u32::from_be_bytes(flags) & ELEM_INTERVAL_END != 0);
-    Some(Element { key, number: None, is_end })
+    Some(Element { key, value: None, is_end })
 }
 
 /// Iterates over the netlink messages in a datagram, each with a complete header.
