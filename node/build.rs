@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "forward.proto",
         "half_open.proto",
         "load.proto",
+        "mac_addresses.proto",
         "migration.proto",
         "session_timeout.proto",
         "stats.proto",

@@ -19,6 +19,7 @@ use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
 use crate::datapath::DatapathHandle;
 use crate::error::UserError;
+use crate::observe::Metrics;
 
 /// Interval between checks for completion.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -97,10 +98,11 @@ pub async fn until_drained(cluster: &Cluster, rpc: &Rpc, node: NodeId) {
     }
 }
 
-/// Waits until this drained node has had no packet to relay for `QUIET_PERIOD`. Neighbours that missed the announcement
-/// still send to it.
-pub async fn until_quiet(worker: &DatapathHandle) {
+/// Waits until this drained node has had no packet to relay or forward for `QUIET_PERIOD`. Neighbours that missed the
+/// announcement still send to it.
+pub async fn until_quiet(worker: &DatapathHandle, metrics: &Metrics) {
     let relayed = || worker.counters().map(|counters| counters.relayed.load(Relaxed)).sum::<u64>();
+    let relayed = || relayed() + metrics.kernel_forwarded_packets();
     let deadline = Instant::now() + QUIET_TIMEOUT;
     let (mut before, mut since) = (relayed(), Instant::now());
     while since.elapsed() < QUIET_PERIOD && Instant::now() < deadline {

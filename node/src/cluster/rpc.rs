@@ -41,9 +41,11 @@ pub enum Method {
     SessionTimeout = 9,
     /// Requests a node's traffic per segment (`failover::load`).
     Load = 10,
+    /// Exchanges the MAC addresses for forwarding in the kernel (`daemon::tasks::forwarding`).
+    MacAddresses = 11,
 }
 
-const METHOD_SLOTS: usize = 11;
+const METHOD_SLOTS: usize = 12;
 
 /// Sends a request to another node and returns its response.
 pub trait RpcTransport: Send + Sync {

@@ -35,7 +35,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use self::commands::membership;
 use self::failover::FailoverConfig;
-use self::tasks::{carrier, filter_sync, health, host, pmtu, watchdog};
+use self::tasks::{carrier, filter_sync, forwarding, health, host, pmtu, watchdog};
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
@@ -60,6 +60,7 @@ use crate::segment::supervisor::Mailboxes;
 use crate::segment::view::AddressReservations;
 use crate::segment::{NodeContext, dispatch};
 use crate::steering::filter_handle::{FilterHandle, FilterRequest};
+use crate::steering::forward::Forwarder;
 use crate::steering::{RouteManager, Steering};
 use crate::{control, crl};
 
@@ -136,6 +137,8 @@ async fn run_daemon(
     raft: RaftRuntime,
 ) -> Result<ExitReason, UserError> {
     let (worker, reports) = start_datapath(&config).await.map_err(|error| error.user_error())?;
+    // Before the listener: after a crash the kernel closes later descriptors first, and these take long to close.
+    let forwarder = Forwarder::open(&config.tun, Duration::from_millis(config.timing.lease_ms));
     let (links, port) = listen(&config, &raft).await.map_err(|error| error.user_error())?;
     let rpc = Rpc::new(Arc::new(links.clone()));
     links.on_rpc(rpc.handler());
@@ -185,6 +188,15 @@ async fn run_daemon(
         }
         Opened::Member(cluster) => Some(cluster),
     };
+    let context = forwarding::ForwardingContext {
+        member: daemon.member.clone(),
+        rpc: daemon.rpc.clone(),
+        worker: daemon.worker.clone(),
+        observe,
+        ports: steering.forwarding_ports(),
+    };
+    let stop = || daemon.stop.subscribe();
+    actor::spawn_critical("forwarding", stop(), forwarding::run(forwarder, context, stop()));
     daemon.spawn_services(steering, routes, filter_requests, reports).await?;
     let mut ended = std::pin::pin!(daemon.until_stopped());
     if let Some(cluster) = member {
@@ -427,7 +439,7 @@ impl Daemon {
         {
             // A second signal skips the handover.
             tokio::select! {
-                () = hand_over(&cluster, &self.rpc, &self.worker) => {}
+                () = hand_over(&cluster, &self.rpc, &self.worker, &self.observe) => {}
                 () = stop_signal() => tracing::warn!("stopped before the segments were handed over"),
             }
         }
@@ -454,7 +466,7 @@ impl std::fmt::Debug for Daemon {
 
 /// Hands the segments, without packet loss, and the leadership to other nodes before a requested stop. Has no effect if
 /// this is the only voter or no other node responds.
-async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle) {
+async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle, observe: &Observe) {
     let node = cluster.node();
     if cluster.status().voters.iter().all(|voter| *voter == node) {
         return;
@@ -468,7 +480,7 @@ async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle) {
         drain::until_new_leader(cluster).await;
     }
     if drained.is_ok() {
-        drain::until_quiet(worker).await;
+        drain::until_quiet(worker, observe.metrics()).await;
     }
 }
 

@@ -72,6 +72,7 @@ health_codes! {
     Lone, "no-spare", Info, "add nodes for high availability: three voters tolerate one failure";
     ClocksDiffer, "clocks-differ", Warning, "set that node's clock and synchronize it with NTP; tunnels are not affected";
     MixedVersions, "mixed-versions", Info, "finish the upgrade so that all nodes run the same release";
+    Relaying, "relaying", Info, "correct the reported problem (docs/deployment.md); until then the slower relay carries these packets";
     UpgradeDue, "upgrade-due", Info, "run `pontoon upgrade` once you no longer need to downgrade";
     RevocationsMissing, "revocations-missing", Warning, "find the cause in `pontoon events`; until then, `revocation` decides whether unchecked certificates are accepted";
     RevocationsEnding, "revocations-ending", Warning, "have the CA publish a new CRL before the current one expires";

@@ -23,6 +23,8 @@ type Label = [(&'static str, &'static str); 1];
 type WorkerLabel = [(&'static str, u64); 1];
 type TwoLabels = [(&'static str, &'static str); 2];
 
+const SIDES: [&str; 2] = ["outside", "inside"];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     In,
@@ -82,6 +84,9 @@ pub struct Metrics {
     esp_dropped: Family<Label, Counter>,
     worker_bytes: Family<WorkerLabel, Counter>,
     worker_handoffs: Family<WorkerLabel, Counter>,
+    forwarded_packets: Family<Label, Counter>,
+    forwarded_bytes: Family<Label, Counter>,
+    forwarding_peers: Family<Label, Gauge>,
     link_refused: Family<Label, Counter>,
     queue_length: Family<Label, Gauge>,
     queue_dropped: Family<Label, Counter>,
@@ -135,6 +140,9 @@ impl Metrics {
             esp_dropped: Family::default(),
             worker_bytes: Family::default(),
             worker_handoffs: Family::default(),
+            forwarded_packets: Family::default(),
+            forwarded_bytes: Family::default(),
+            forwarding_peers: Family::default(),
             link_refused: Family::default(),
             queue_length: Family::default(),
             queue_dropped: Family::default(),
@@ -190,6 +198,21 @@ impl Metrics {
         if let Some((_, queue)) = overflows.into_iter().find(|(label, _)| *label == reason) {
             self.queue_dropped(queue, packets);
         }
+    }
+
+    /// Counts packets that the kernel forwarded to their owner. `side` is one of `SIDES`.
+    pub fn kernel_forwarded(&self, side: &'static str, packets: u64, bytes: u64) {
+        self.forwarded_packets.get_or_create(&[("side", side)]).inc_by(packets);
+        self.forwarded_bytes.get_or_create(&[("side", side)]).inc_by(bytes);
+    }
+
+    /// Returns the number of packets that the kernel has forwarded since startup.
+    pub fn kernel_forwarded_packets(&self) -> u64 {
+        SIDES.iter().map(|side| self.forwarded_packets.get_or_create(&[("side", side)]).get()).sum()
+    }
+
+    pub fn kernel_forwarding_peers(&self, side: &'static str, peers: usize) {
+        self.forwarding_peers.get_or_create(&[("side", side)]).set(peers as i64);
     }
 
     /// Counts HTTP connections that were closed early. `reason` is `limit`, `timeout` or `error`.
@@ -258,6 +281,10 @@ impl Metrics {
             self.esp(direction, 0, 0);
         }
         self.worker(0, 0, 0);
+        for side in SIDES {
+            self.kernel_forwarded(side, 0, 0);
+            self.kernel_forwarding_peers(side, 0);
+        }
         for reason in ["limit", "timeout", "error"] {
             self.http_dropped(reason, 0);
         }
@@ -336,6 +363,21 @@ impl Metrics {
             "esp_relayed_packets",
             "Packets relayed to the owner of their segment",
             self.esp_relayed_packets.clone(),
+        );
+        registry.register(
+            "kernel_forwarded_packets",
+            "Packets that the kernel forwarded to the owner of their segment",
+            self.forwarded_packets.clone(),
+        );
+        registry.register(
+            "kernel_forwarded_bytes",
+            "Bytes of the IP packets that the kernel forwarded to the owner of their segment",
+            self.forwarded_bytes.clone(),
+        );
+        registry.register(
+            "kernel_forwarding_peers",
+            "Nodes to which the kernel can forward",
+            self.forwarding_peers.clone(),
         );
         registry.register(
             "esp_block_waits",

@@ -11,6 +11,9 @@
 //!   external     no node answers: a router uses the nodes' own addresses as next hops
 //! ```
 //!
+//! A node that receives a packet of another node's segment passes it on in the kernel (`forward`) if it can, and
+//! otherwise through the relay.
+//!
 //! State that admits traffic is attached to the TUN and disappears with the process. State that blocks it, the
 //! blackhole routes and the nftables guard, persists (invariant I8): otherwise inner packets for clients would take the
 //! default route in cleartext. The next start adopts both; `purge` removes them when the node leaves the cluster. While
@@ -24,6 +27,7 @@ mod check;
 mod error;
 mod filter;
 pub mod filter_handle;
+pub mod forward;
 mod guard;
 mod neighbour;
 mod ranges;
@@ -97,7 +101,7 @@ pub struct Side {
 /// The way in which neighbours resolve the service addresses of a side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// One node holds the addresses, and relays packets for segments that other nodes own.
+    /// One node holds the addresses, and passes on packets for segments that other nodes own.
     Announce,
     /// All nodes answer with the same multicast MAC address.
     SharedMac,
@@ -198,6 +202,11 @@ impl Steering {
     /// Creates a reconciler that publishes the devices it finds to `refresh`.
     pub fn reconciler(&self) -> Result<Reconciler, SteeringError> {
         Ok(Reconciler::new(Netlink::open()?, self.config.clone(), self.observed.clone()))
+    }
+
+    /// Returns a view of the devices on which the kernel can forward, as the reconciler finds them.
+    pub fn forwarding_ports(&self) -> forward::PortWatch {
+        forward::PortWatch::new(self.config.clone(), self.observed.subscribe())
     }
 
     /// Waits until the reconciler has found devices other than those in use.

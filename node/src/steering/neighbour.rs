@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::io::offload::Sum;
 
-pub(super) type Mac = [u8; 6];
+pub type Mac = [u8; 6];
 
 /// The sender's own MAC address and the one that it advertises for the service address. They differ in mode
 /// `shared-mac`, because a bridge must not learn a multicast address as the source on a port.

@@ -3,5 +3,6 @@
 
 mod announce;
 mod external;
+mod forward;
 mod nodes;
 mod shared_mac;

@@ -174,6 +174,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
             name,
             cluster: cluster.clone(),
             worker,
+            observe: observe.clone(),
             rpc,
             peers: peers.clone(),
             replication: Default::default(),

@@ -28,6 +28,7 @@ use crate::daemon::commands::membership::LOSE_QUORUM;
 use crate::daemon::commands::status::Overview;
 use crate::datapath::DatapathHandle;
 use crate::error::{Exit, UserError};
+use crate::observe::Observe;
 
 /// Interval for polling or retrying a step.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,6 +42,7 @@ pub struct LeaveContext {
     pub name: String,
     pub cluster: Cluster,
     pub worker: DatapathHandle,
+    pub observe: Observe,
     pub rpc: Rpc,
     pub peers: watch::Receiver<Peers>,
     pub replication: ReplicationMonitor,
@@ -60,6 +62,7 @@ impl Daemon {
             name: self.config.name.clone(),
             cluster: cluster.clone(),
             worker: self.worker.clone(),
+            observe: self.observe.clone(),
             rpc: self.rpc.clone(),
             peers: self.links.peers(),
             replication: self.replication.clone(),
@@ -83,7 +86,8 @@ impl LeaveContext {
         drain::drain(cluster, &self.rpc, cluster.node(), Draining::UntilUndrain, timeout).await?;
         // A removed node cannot relay. Limit the wait, so that a router that keeps sending here cannot use up the
         // timeout.
-        let _ = tokio::time::timeout(timeout / 4, drain::until_quiet(&self.worker)).await;
+        let _ =
+            tokio::time::timeout(timeout / 4, drain::until_quiet(&self.worker, self.observe.metrics())).await;
         timeout_at(deadline, self.resign(accept_risk)).await.map_err(|_| {
             UserError::timed_out(format!("{node} is drained, but has not left the cluster yet"))
                 .why("a membership change is not committed yet")

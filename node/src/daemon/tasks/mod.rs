@@ -4,6 +4,7 @@ pub mod balance;
 pub mod carrier;
 pub mod config_monitor;
 pub mod filter_sync;
+pub mod forwarding;
 pub mod health;
 pub mod host;
 pub mod pmtu;
