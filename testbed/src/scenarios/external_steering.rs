@@ -33,6 +33,8 @@ fn sprayed(env: &TestEnv) -> Result {
     let mut bridge = ClusterFixture::loaded(env, shape, &Gateway::default(), &Settings::default())?;
     let all: Vec<Edge> = bridge.cluster.edges().collect();
     set_next_hops(&bridge, &all)?;
+    // As between subnets, the relay carries everything.
+    bridge.cluster.block_forwarding()?;
     // Every exchange must work regardless of which node receives its messages.
     bridge.client.initiate(ALICE)?;
     bridge.client.rekey_child(ALICE)?;

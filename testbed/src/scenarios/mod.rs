@@ -25,6 +25,8 @@ mod external_steering;
 mod failover_download;
 mod failover_many_tunnels;
 mod failover_replay;
+mod firewall;
+mod forwarding;
 mod health;
 mod host_guard;
 mod host_reconcile;
@@ -122,6 +124,8 @@ pub fn all() -> Vec<Scenario> {
         load_balance::LIST,
         deleted_sas::LIST,
         external_steering::LIST,
+        forwarding::LIST,
+        firewall::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,

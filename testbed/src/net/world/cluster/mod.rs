@@ -13,6 +13,7 @@
 //! A node that a fault has made absent is not queried until the fault ends. Fault injection is in `faults`.
 
 mod faults;
+mod forwarding;
 pub mod restore;
 
 use std::collections::BTreeSet;
