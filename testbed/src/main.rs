@@ -57,17 +57,17 @@ enum Command {
     },
     /// Run the named benchmarks, or all
     Bench {
-        /// setup, proofs, commit, throughput, gap, memory, handover, download, alarms, ha
+        /// setup, proofs, commit, throughput, gap, memory, handover, download, alarms, ha, workers, balance, scale,
+        /// soak, paper
         names: Vec<String>,
-        /// Run each for a few seconds, as a smoke test
+        /// List the benchmarks with their flags and cases
         #[arg(long)]
-        quick: bool,
+        list: bool,
         /// Do not build the program under test
         #[arg(long, hide = true)]
         built: bool,
-        /// Also write the results to this file
-        #[arg(long)]
-        json: Option<PathBuf>,
+        #[command(flatten)]
+        options: bench::Options,
     },
     /// Model-check the protocol, and show what breaks without each of its rules
     Model {
@@ -162,13 +162,17 @@ fn run(command: Command) -> Result<bool> {
             let chosen = if exact { scenarios::named(&names) } else { scenarios::chosen(&names)? };
             netns(&chosen, full, built, report)
         }
-        Command::Bench { names, quick, built, json } => {
-            if !built && !sandbox::inside() {
+        Command::Bench { list: true, .. } => {
+            bench::list();
+            Ok(true)
+        }
+        Command::Bench { names, built, options, .. } => {
+            let chosen = bench::chosen(&names, &options)?;
+            if !built && options.pontoon.is_none() && !sandbox::inside() {
                 cargo::build_program()?;
             }
             sandbox::enter()?;
-            let extent = if quick { bench::Extent::Quick } else { bench::Extent::Full };
-            bench::run(&names, extent, json.as_deref())
+            bench::run(&chosen, &options)
         }
         Command::Model { quick } => {
             Ok(model::run(if quick { model::Extent::Small } else { model::Extent::Full }))

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::Extent;
+use super::options::Options;
 use super::setup::gateway;
 use super::table::{Cell, Table};
 use crate::net::client::Tunnel;
@@ -17,8 +17,8 @@ use crate::support::outcome::Result;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let time = Duration::from_secs(extent.choose(15, 600));
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let time = Duration::from_secs(options.seconds(15, 600).into());
     let cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
     let tunnel = Tunnel::open(&cluster.client)?;
     let mut table = Table::new(

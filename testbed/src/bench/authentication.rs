@@ -12,8 +12,8 @@ use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, User};
 use node::io::clock::{Clock, SystemClock};
 
-use super::Extent;
 use super::measure::{CpuUsage, measure_all};
+use super::options::Options;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
@@ -57,7 +57,7 @@ enum Contender {
     Strongswan { charon: Charon, world: World, with_passwords: bool },
 }
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let mut contenders = Vec::new();
     for (name, nodes) in [("one node", 1), ("three nodes", 3)] {
         let cluster =
@@ -69,8 +69,8 @@ pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
         Err(stop) if stop.is_skip() => println!("   strongSwan is skipped: {stop}"),
         Err(stop) => return Err(stop),
     }
-    let loads = extent.choose([(1, 20), (64, 128)], [(1, 100), (64, 512)]);
-    let rounds = extent.choose(1, 3);
+    let loads = options.choose([(1, 20), (64, 128)], [(1, 100), (64, 512)]);
+    let rounds = options.rounds(1, 3);
     let mut table = Table::new(
         format!(
             "built-in clients, {IKE} / {ESP}, {rounds} alternating rounds; all SAs deleted after each round"

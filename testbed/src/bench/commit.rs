@@ -10,7 +10,6 @@ use ipsec::types::Millis;
 use raft::state::{Command, Configure, NewMember, supported_version};
 use raft::{Cluster, Opened, ProposeError, timing};
 
-use super::Extent;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::net::world::TestEnv;
 use crate::support::outcome::{Context, Result, Stop};
@@ -19,8 +18,8 @@ use crate::support::standalone;
 const PROPOSERS: [usize; 3] = [1, 16, 128];
 const COMMAND_BYTES: usize = 1_500;
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let (rounds, time) = extent.choose((1, Duration::from_secs(1)), (5, Duration::from_secs(4)));
+pub fn run(env: &TestEnv, options: &super::Options) -> Result<Vec<Table>> {
+    let (rounds, time) = (options.rounds(1, 5), Duration::from_secs(options.seconds(1, 4).into()));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.context("runtime")?;
     let mut runs: Vec<Vec<Measured>> = PROPOSERS.map(|_| Vec::new()).into();

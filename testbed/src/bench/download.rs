@@ -1,12 +1,12 @@
-//! The paper's third test: an unmodified strongSwan downloads 500 MB over HTTP, and the owning node fails after five
-//! seconds. Measures how much longer the download takes.
+//! The paper's third test, extended to every kind of fault: an unmodified strongSwan downloads 500 MB over HTTP, and
+//! the owning node fails after five seconds. Measures how much longer the download takes.
 //!
 //! Downloads with and without a fault alternate, so that both see the same machine load. If a download takes less than
 //! ten seconds, the fault is injected halfway.
 
 use std::time::Duration;
 
-use super::Extent;
+use super::options::{Options, names_of};
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::ensure;
@@ -30,17 +30,22 @@ enum Victim {
     Leader,
 }
 
-const KINDS: [(&str, Victim, Fault); 6] = [
-    ("owner's outer link down", Victim::Owner, Fault::OuterLinkDown),
-    ("all of the owner's links down", Victim::Owner, Fault::CutOff),
-    ("owner killed", Victim::Owner, Fault::Killed),
-    ("leader killed, owner or not", Victim::Leader, Fault::Killed),
-    ("owner's process stopped for 5 s", Victim::Owner, Fault::Stopped(SUSPEND_TIME)),
-    ("owner drained", Victim::Owner, Fault::Drained),
+const KINDS: [(&str, (&str, Victim, Fault)); 6] = [
+    ("outer-link", ("owner's outer link down", Victim::Owner, Fault::OuterLinkDown)),
+    ("all-links", ("all of the owner's links down", Victim::Owner, Fault::CutOff)),
+    ("killed", ("owner killed", Victim::Owner, Fault::Killed)),
+    ("leader-killed", ("leader killed, owner or not", Victim::Leader, Fault::Killed)),
+    ("stopped", ("owner's process stopped for 5 s", Victim::Owner, Fault::Stopped(SUSPEND_TIME))),
+    ("drained", ("owner drained", Victim::Owner, Fault::Drained)),
 ];
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let (bytes, runs) = extent.choose((50_000_000, 1), (500_000_000, 20));
+pub fn cases() -> Vec<&'static str> {
+    names_of(&KINDS)
+}
+
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let bytes = 5_000_000 * u64::from(options.percent.unwrap_or(options.choose(10, 100)));
+    let runs = options.rounds(1, 20);
     let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
     let client = Charon::start(&cluster.client, &cluster.path("client"), &Settings::default())?;
     client.load(&Connection::client(ALICE).suites(IKE, ESP))?;
@@ -61,19 +66,18 @@ pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     )
     .note("extra: compared with the undisturbed download of the same pair; the paper: 3 to 4 s (interface down)")
     .note("not counted: the disk that all nodes share stalled during the run, which blocked commits");
-    for (name, victim, fault) in KINDS {
+    for (_, (name, victim, fault)) in options.select(&KINDS) {
         let (mut extra_s, mut plain_s, mut outage_ms) = (Vec::new(), Vec::new(), Vec::new());
         let mut disturbances = 0;
         for number in 0..runs {
             let watch = StallMonitor::start(&env.path("."))?;
-            let job = Job { server: SERVER.into(), from: None, bytes, seed: number, in_flight: None };
+            let job = Job { server: SERVER.into(), from: None, bytes, seed: number.into(), in_flight: None };
             let plain = http::download(&cluster.client, job)?;
             let edge = match victim {
                 Victim::Owner => cluster.owner_of(&client.only_sa(ALICE)?)?,
                 Victim::Leader => cluster.leader()?,
             };
-            let fault_delay = PAPER_FAULT_DELAY.min(plain.elapsed / 2);
-            let disturbed = download_with_fault(&mut cluster, job, fault_delay, fault, edge)
+            let disturbed = download_with_fault(&mut cluster, job, &plain, fault, edge)
                 .context(format!("{name}, run {number}, {edge}"))?;
             let stall = watch.finish();
             if stall.is_disk_stall() {
@@ -109,15 +113,16 @@ pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
     Ok(vec![table])
 }
 
-fn download_with_fault(
+/// Repeats the download `plain` with a fault on `edge`, and repairs the fault afterwards.
+pub fn download_with_fault(
     cluster: &mut Cluster,
     job: Job,
-    fault_delay: Duration,
+    plain: &http::Transfer,
     fault: Fault,
     edge: Edge,
 ) -> Result<http::Transfer> {
     let download = http::download_in_background(&cluster.client, job)?;
-    std::thread::sleep(fault_delay);
+    std::thread::sleep(PAPER_FAULT_DELAY.min(plain.elapsed / 2));
     ensure!(!download.is_finished(), "the download ended before the fault");
     fault.inject(cluster, edge)?;
     if let Fault::Stopped(time) = fault {

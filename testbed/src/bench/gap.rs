@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Extent;
+use super::options::Options;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::net::client::Tunnel;
@@ -20,8 +20,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 const ALIVE_REPLIES: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let kills = extent.choose(3, 20);
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let kills = options.rounds(3, 20);
     let world = World::new(env)?;
     let mut node = Pontoon::start(&world, &gateway().toml())?;
     let tunnel = Tunnel::up(&world)?;

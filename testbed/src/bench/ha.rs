@@ -1,213 +1,189 @@
-//! The cost of high availability: three nodes against one, otherwise identical and measured alternately.
+//! The cost of high availability on the packet path: each placement and steering mode against a lone node.
 //!
-//! Measures throughput, the CPU time of all nodes together, tunnels per second, commit latency, and what ESP traffic
-//! writes to the log (only sequence number blocks).
+//! The peer is a second pontoon, and every link has an MTU of 1,500. Each round starts the cases one after another, in
+//! alternating order. Only one case exists at a time, because idle nodes would count towards the machine's CPU time.
+//! That figure includes forwarding by the kernel, which is charged to no gateway process.
 
-use super::Extent;
 use super::iperf::Iperf;
-use super::measure::{CpuUsage, measure_all};
-use super::setup::gateway;
-use super::table::{Cell, Table, quantile, sorted};
-use crate::net::client::{ClientPool, ESP, Tunnel};
-use crate::net::world::cluster::{Cluster, ClusterSpec};
+use super::measure::measure_all;
+use super::nodes::{self, Owner, Position};
+use super::options::{Options, names_of};
+use super::replication;
+use super::samples::Samples;
+use super::table::{Table, short};
+use crate::ensure;
+use crate::fixtures::peered::{Peered, PeeredSpec};
+use crate::net::client::ESP;
 use crate::net::world::{SERVER, TestEnv};
 use crate::support::exec;
 use crate::support::outcome::{Context, Result};
 
-/// A gateway of one node or of several, on the same networks.
-struct Site {
-    name: &'static str,
-    cluster: Cluster,
+/// The case to which the others are compared.
+const BASE: &str = "one-node";
+const REPLICATION: &str = "replication";
+/// The payload of a small UDP datagram, in bytes.
+const SMALL_LEN: u32 = 64;
+/// A run during which the tunnel or the service address moves is repeated, up to this many runs.
+const ATTEMPTS: u32 = 3;
+
+const THREE: PeeredSpec = PeeredSpec { nodes: 3, ..PeeredSpec::LONE };
+const GATEWAYS: [(&str, (PeeredSpec, Owner)); 6] = [
+    (BASE, (PeeredSpec::LONE, Owner::Any)),
+    ("protocol-50", (PeeredSpec { encapsulated: false, ..PeeredSpec::LONE }, Owner::Any)),
+    ("holder", (THREE, Owner::Holder)),
+    ("other-owner", (THREE, Owner::NotHolder)),
+    ("shared-mac", (PeeredSpec { steering: "shared-mac", ..THREE }, Owner::Any)),
+    ("relay", (PeeredSpec { steering: "external", ..THREE }, Owner::NotHolder)),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Load {
+    Offloads,
+    Wire,
+    Small,
 }
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let mut sites = Vec::new();
-    for (name, nodes) in [("one node", 1), ("three nodes", 3)] {
-        let cluster =
-            Cluster::start(env, ClusterSpec { nodes, ..ClusterSpec::default() }, &gateway().toml())?;
-        sites.push(Site { name, cluster });
-    }
-    Ok(vec![traffic(env, &sites, extent)?, setups(&sites, extent)?, log_growth(env, &sites, extent)?])
+/// Offloads come first, because they are not turned on again.
+const LOADS: [(&str, Load); 3] = [("offloads", Load::Offloads), ("wire", Load::Wire), ("small", Load::Small)];
+/// Each direction, and whether the server sends.
+pub const DIRECTIONS: [(&str, bool); 2] = [("up", false), ("down", true)];
+const RELAYED: &str = "relayed %";
+
+pub fn cases() -> Vec<&'static str> {
+    [names_of(&GATEWAYS), names_of(&LOADS), names_of(&DIRECTIONS), vec![REPLICATION]].concat()
 }
 
-impl Site {
-    fn pids(&self) -> Result<Vec<u32>> {
-        self.cluster
-            .edges()
-            .map(|edge| self.cluster.node(edge).pid().context("a node is not running"))
-            .collect()
-    }
-}
-
-/// Measures one TCP stream in each direction. If the tunnel's owner does not hold the service address, its packets are
-/// relayed, as most are in a cluster; that is part of the cost.
-fn traffic(env: &TestEnv, sites: &[Site], extent: Extent) -> Result<Table> {
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     exec::require("iperf3")?;
-    let (rounds, seconds) = extent.choose((1, 2), (7, 4));
-    let tunnels: Vec<Tunnel> =
-        sites.iter().map(|site| Tunnel::open(&site.cluster.client)).collect::<Result<_>>()?;
-    let mut table = Table::new(
-        format!("{ESP}, built-in client, one TCP stream, {rounds} alternating rounds of {seconds} s"),
-        &["gateway", "direction", "Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB"],
-    )
-    .note("gateway CPU: sum over all nodes");
-    for download in [false, true] {
-        let mut samples: Vec<Vec<(f64, CpuUsage)>> = vec![Vec::new(); sites.len()];
-        for _ in 0..rounds {
-            for (site, samples) in sites.iter().zip(&mut samples) {
-                let iperf = Iperf { seconds, download, ..Iperf::default() };
-                let mut gbit_per_s = f64::NAN;
-                let usage = measure_all(&site.pids()?, || {
-                    let Cluster { client, server, .. } = &site.cluster;
-                    let seen = iperf.run(client, server, SERVER.into(), &env.path(""))?;
-                    gbit_per_s = seen.gbit_per_s();
-                    Ok(seen.bytes)
-                })?;
-                samples.push((gbit_per_s, usage));
-            }
-        }
-        for (site, samples) in sites.iter().zip(&samples) {
-            let column = |value: fn(&(f64, CpuUsage)) -> f64| {
-                Cell::spread(&samples.iter().map(value).collect::<Vec<_>>())
-            };
-            table.row(vec![
-                site.name.into(),
-                if download { "server to client" } else { "client to server" }.into(),
-                column(|one| one.0),
-                column(|one| one.1.cpu_s_per_gb()),
-                column(|one| one.1.machine_cpu_s_per_gb()),
-            ]);
-        }
+    let mut tables = Vec::new();
+    if options.cases != [REPLICATION] {
+        tables.extend(traffic(env, options)?);
     }
-    drop(tunnels);
-    Ok(table)
+    if options.cases.is_empty() || options.names(REPLICATION) {
+        tables.extend(replication::run(env, options)?);
+    }
+    Ok(tables)
 }
 
-/// Measures tunnel set-ups, and the commit latency that the nodes report for them.
-fn setups(sites: &[Site], extent: Extent) -> Result<Table> {
-    let (rounds, count, concurrency) = extent.choose((1, 100, 16), (5, 500, 64));
-    let mut table = Table::new(
-        format!("{count} tunnels by built-in clients, {concurrency} at once, {rounds} alternating rounds"),
-        &[
-            "gateway",
-            "set-ups/s",
-            "p50 ms",
-            "p99 ms",
-            "gateway CPU ms each",
-            "commit p50 ms",
-            "commit p99 ms",
-        ],
-    )
-    .note("commit: from proposal to apply, over all commands of the run; bucket upper bounds");
-    let mut samples: Vec<[Vec<f64>; 4]> = vec![Default::default(); sites.len()];
-    for _ in 0..rounds {
-        for (site, samples) in sites.iter().zip(&mut samples) {
-            let pids = site.pids()?;
-            let (connected, usage) = site.cluster.client.within(move || -> Result<_> {
-                let mut pool = ClientPool::open()?;
-                let mut connected = None;
-                let usage = measure_all(&pids, || {
-                    connected = Some(pool.connect(count, concurrency)?);
-                    Ok(0)
-                })?;
-                pool.disconnect()?;
-                Ok((connected.context("nothing was measured")?, usage))
-            })??;
-            let took_ms = sorted(&connected.took_ms);
-            samples[0].push(count as f64 / connected.elapsed.as_secs_f64());
-            samples[1].extend(quantile(&took_ms, 0.5));
-            samples[2].extend(quantile(&took_ms, 0.99));
-            samples[3].push(usage.threads_cpu_s * 1e3 / count as f64);
-        }
-    }
-    for (site, samples) in sites.iter().zip(&samples) {
-        let [rate, p50, p99, cpu] = samples.each_ref().map(|values| Cell::spread(values));
-        let commits = Histogram::read(&site.cluster, "pontoon_raft_commit_seconds")?;
-        let quantile_ms = |q| Cell::from(commits.quantile(q).map(|seconds| seconds * 1e3));
-        table.row(vec![site.name.into(), rate, p50, p99, cpu, quantile_ms(0.5), quantile_ms(0.99)]);
-    }
-    Ok(table)
-}
-
-/// Measures how much an ESP stream writes to the log.
-fn log_growth(env: &TestEnv, sites: &[Site], extent: Extent) -> Result<Table> {
-    let seconds = extent.choose(3, 20);
-    let mut table = Table::new(
-        format!("the log under {seconds} s of one TCP download"),
-        &[
-            "gateway",
-            "ESP packets",
-            "log entries",
-            "entries per million packets",
-            "octets per million packets",
-        ],
-    )
-    .note("octets: growth of the leader's data directory on disk, including compaction");
-    for site in sites {
-        let _tunnel = Tunnel::open(&site.cluster.client)?;
-        let before = LogSample::take(&site.cluster)?;
-        let iperf = Iperf { seconds, download: true, ..Iperf::default() };
-        iperf.run(&site.cluster.client, &site.cluster.server, SERVER.into(), &env.path(""))?;
-        let after = LogSample::take(&site.cluster)?;
-        let packets = after.packets - before.packets;
-        let per_million = |grown: f64| Cell::Number(grown * 1e6 / packets);
-        table.row(vec![
-            site.name.into(),
-            Cell::Number(packets),
-            Cell::Number(after.entries - before.entries),
-            per_million(after.entries - before.entries),
-            per_million(after.bytes - before.bytes),
-        ]);
-    }
-    Ok(table)
-}
-
-struct LogSample {
-    packets: f64,
-    entries: f64,
-    bytes: f64,
-}
-
-impl LogSample {
-    fn take(cluster: &Cluster) -> Result<LogSample> {
-        let mut packets = 0.0;
-        for edge in cluster.edges() {
-            packets += cluster.node(edge).metric("pontoon_esp_packets_total", "").unwrap_or(0.0);
-        }
-        let leader = cluster.leader()?;
-        let mut command = std::process::Command::new("du");
-        let text = exec::run(command.arg("-sb").arg(cluster.node(leader).data_dir()))?;
-        let bytes =
-            text.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).context(text.clone())?;
-        Ok(LogSample { packets, entries: cluster.digest(leader)?.1 as f64, bytes })
-    }
-}
-
-/// A histogram from `/metrics`, summed over all nodes: upper bounds with their cumulative counts.
-struct Histogram(Vec<(f64, f64)>);
-
-impl Histogram {
-    fn read(cluster: &Cluster, name: &str) -> Result<Histogram> {
-        let mut buckets: Vec<(f64, f64)> = Vec::new();
-        for edge in cluster.edges() {
-            let text = cluster.node(edge).metrics()?;
-            for line in text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix("_bucket{le=\""))
-            {
-                let (bound, count) = line.split_once("\"} ").context("a bucket without a count")?;
-                let bound = bound.replace("+Inf", "inf").parse().context("bound")?;
-                let count: f64 = count.trim().parse().context("count")?;
-                match buckets.iter_mut().find(|known| known.0 == bound) {
-                    Some(known) => known.1 += count,
-                    None => buckets.push((bound, count)),
+fn traffic(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let (rounds, seconds) = (options.rounds(1, 5), options.seconds(1, 3));
+    let mut samples = Samples::new(&["case", "load", "direction", "figure"]);
+    let mut gateways = options.select(&GATEWAYS);
+    for round in 1..=rounds {
+        for &(case, (spec, owner)) in &gateways {
+            let peered =
+                Peered::connect(env, PeeredSpec { workers: options.workers, ..spec }).context(case)?;
+            for (load_name, load) in options.select(&LOADS) {
+                if load != Load::Offloads {
+                    peered.turn_offloads_off()?;
+                }
+                for (direction, download) in options.select(&DIRECTIONS) {
+                    let what = format!("round {round} of {rounds}, {case}, {load_name}, {direction}");
+                    let iperf = Iperf { seconds, download, ..load.iperf() };
+                    let values = measure_in_place(env, &peered, owner, load, iperf).context(&what)?;
+                    let mut shown = Vec::new();
+                    for (figure, value) in load.figures().into_iter().zip(values) {
+                        samples.add(&[case, load_name, direction, figure], value);
+                        shown.push(format!("{} {figure}", short(value)));
+                    }
+                    env.note(format_args!("{what}: {}", shown.join(", ")));
                 }
             }
         }
-        buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
-        Ok(Histogram(buckets))
+        gateways.reverse();
+    }
+    options.write("ha.csv", &samples.csv())?;
+    let runs = format!("{ESP}, {rounds} alternating rounds of {seconds} s");
+    Ok(options.select(&LOADS).into_iter().map(|load| table(options, &samples, load, &runs)).collect())
+}
+
+/// Returns the values of `Load::figures` for a run during which the tunnel had the wanted owner.
+fn measure_in_place(
+    env: &TestEnv,
+    peered: &Peered,
+    owner: Owner,
+    load: Load,
+    iperf: Iperf,
+) -> Result<[f64; 4]> {
+    for _ in 0..ATTEMPTS {
+        peered.route_to_holder()?;
+        let position = nodes::place(&peered.gateway, owner, || peered.reconnect())?;
+        let values = measure(env, peered, load, iperf)?;
+        if Position::of(&peered.gateway)? == position {
+            return Ok(values);
+        }
+        env.note("a segment moved during the run, which is discarded");
+    }
+    Err(format!("a segment moved during each of {ATTEMPTS} runs").into())
+}
+
+fn measure(env: &TestEnv, peered: &Peered, load: Load, iperf: Iperf) -> Result<[f64; 4]> {
+    let gateway = &peered.gateway;
+    let counters = || -> Result<(f64, f64)> {
+        let relayed = nodes::total(gateway, "pontoon_esp_relayed_packets_total")?;
+        Ok((relayed, nodes::total(gateway, "pontoon_esp_packets_total")?))
+    };
+    let (before, mut seconds) = (counters()?, f64::NAN);
+    let usage = measure_all(&nodes::pids(gateway)?, || {
+        let traffic = iperf.run(peered.host(), &gateway.server, SERVER.into(), &env.path(""))?;
+        seconds = traffic.seconds;
+        Ok(traffic.bytes)
+    })?;
+    let after = counters()?;
+    ensure!(usage.bytes > 0, "no traffic arrived");
+    let relayed = 100.0 * (after.0 - before.0) / (after.1 - before.1);
+    // Microseconds per packet are seconds per million packets.
+    let (units, rate_per_unit) = match load {
+        Load::Small => (usage.bytes as f64 / f64::from(SMALL_LEN) / 1e6, 1e3),
+        Load::Offloads | Load::Wire => (usage.bytes as f64 / 1e9, 8.0),
+    };
+    Ok([units * rate_per_unit / seconds, usage.process_cpu_s / units, usage.machine_cpu_s / units, relayed])
+}
+
+fn table(options: &Options, samples: &Samples, (load_name, load): (&str, Load), runs: &str) -> Table {
+    let [rate, gateway, machine, _] = load.figures();
+    let mut table = Table::new(
+        format!("{}, {runs}", load.title()),
+        &["case", "direction", rate, "rate ratio", gateway, "gateway ratio", machine, "machine ratio", RELAYED],
+    )
+    .note("ratio: to one-node in the same round; gateway: all node processes; machine: also the kernel, peer and iperf3")
+    .note("holder, other-owner: announce; relay: external, and the nodes share only the cluster link")
+    .note("relayed: packets that a node process passed to another, per 100 ESP packets");
+    for (direction, _) in options.select(&DIRECTIONS) {
+        for (case, _) in options.select(&GATEWAYS) {
+            let mut row = vec![case.into(), direction.into()];
+            for figure in [rate, gateway, machine] {
+                let key = [case, load_name, direction, figure];
+                row.extend([samples.cell(&key), samples.ratio(&key, &[BASE, load_name, direction, figure])]);
+            }
+            row.push(samples.cell(&[case, load_name, direction, RELAYED]));
+            table.row(row);
+        }
+    }
+    table
+}
+
+impl Load {
+    fn iperf(self) -> Iperf {
+        match self {
+            // A rate of zero is unlimited.
+            Load::Small => Iperf { datagram: Some(SMALL_LEN), rate: Some(0), ..Iperf::default() },
+            Load::Offloads | Load::Wire => Iperf::default(),
+        }
     }
 
-    fn quantile(&self, q: f64) -> Option<f64> {
-        let all = self.0.last()?.1;
-        self.0.iter().find(|bucket| bucket.1 >= q * all && all > 0.0).map(|bucket| bucket.0)
+    fn figures(self) -> [&'static str; 4] {
+        match self {
+            Load::Small => ["kpackets/s", "gateway µs/packet", "machine µs/packet", RELAYED],
+            Load::Offloads | Load::Wire => ["Gbit/s", "gateway CPU-s/GB", "machine CPU-s/GB", RELAYED],
+        }
+    }
+
+    fn title(self) -> String {
+        match self {
+            Load::Offloads => "one TCP stream, link offloads on".into(),
+            Load::Wire => "one TCP stream, every packet at its size on the wire".into(),
+            Load::Small => format!("unthrottled UDP datagrams of {SMALL_LEN} bytes, counted at the receiver"),
+        }
     }
 }

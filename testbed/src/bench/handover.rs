@@ -8,7 +8,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::Extent;
+use super::nodes::PLACEMENT_ATTEMPTS;
+use super::options::{Options, names_of};
+use super::plot::{self, Panel, Series};
+use super::samples::Samples;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::net::client::Tunnel;
@@ -24,8 +27,6 @@ const ALIVE_REPLIES: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than every cluster timeout, as in the paper's test.
 const SUSPEND_TIME: Duration = Duration::from_secs(5);
-/// The chance that none of this many tunnels lands on the wanted kind of node is one in a million.
-const ATTEMPTS: u32 = 36;
 
 /// The Raft role of the tunnel's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,20 +35,30 @@ enum Owner {
     Leader,
 }
 
-const KINDS: [(&str, Owner, Fault); 6] = [
-    ("owner (follower) killed", Owner::Follower, Fault::Killed),
-    ("owner (leader) killed", Owner::Leader, Fault::Killed),
-    ("all of the owner's links down", Owner::Follower, Fault::CutOff),
-    ("owner's outer link down", Owner::Follower, Fault::OuterLinkDown),
-    ("owner's process stopped for 5 s", Owner::Follower, Fault::Stopped(SUSPEND_TIME)),
-    ("owner drained", Owner::Follower, Fault::Drained),
+const KINDS: [(&str, (&str, Owner, Fault)); 6] = [
+    ("killed", ("owner (follower) killed", Owner::Follower, Fault::Killed)),
+    ("leader-killed", ("owner (leader) killed", Owner::Leader, Fault::Killed)),
+    ("all-links", ("all of the owner's links down", Owner::Follower, Fault::CutOff)),
+    ("outer-link", ("owner's outer link down", Owner::Follower, Fault::OuterLinkDown)),
+    ("stopped", ("owner's process stopped for 5 s", Owner::Follower, Fault::Stopped(SUSPEND_TIME))),
+    ("drained", ("owner drained", Owner::Follower, Fault::Drained)),
 ];
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let runs = extent.choose(2, 20);
+const GAP: &str = "longest time without a reply, ms";
+const PHASES: [&str; 3] = ["detect, ms", "commit, ms", "resume, ms"];
+const LOST: &str = "lost datagrams";
+const PAPER_RESULT: &str = "the paper: 1,630 to 1,660 ms (interface down)";
+
+pub fn cases() -> Vec<&'static str> {
+    names_of(&KINDS)
+}
+
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let runs = options.rounds(2, 20);
     let mut cluster = Cluster::start(env, ClusterSpec::default(), &gateway().toml())?;
+    let title = format!("three nodes, one datagram per millisecond, {runs} runs each");
     let mut table = Table::new(
-        format!("three nodes, one datagram per millisecond, {runs} runs each"),
+        &title,
         &[
             "what happens",
             "p50 ms",
@@ -60,28 +71,30 @@ pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
             "lost p50",
         ],
     )
-    .note("ms: the longest outage at the client; the paper: 1,630 to 1,660 ms (interface down)")
+    .note(format!("ms: the longest outage at the client; {PAPER_RESULT}"))
     .note("phases: as reported by the new owner; the rest is packet transit and steering of the address");
-    for (name, owner, fault) in KINDS {
-        let mut samples = Vec::new();
-        for number in 0..runs {
-            samples
-                .push(measure_handover(&mut cluster, owner, fault).context(format!("{name}, run {number}"))?);
+    let (mut samples, mut series) = (Samples::new(&["fault", "figure"]), Vec::new());
+    for (_, (name, owner, fault)) in options.select(&KINDS) {
+        for number in 1..=runs {
+            let what = format!("{name}, run {number} of {runs}");
+            let sample = measure_handover(&mut cluster, owner, fault).context(&what)?;
+            env.note(format_args!("{what}: {:.1} ms", sample.gap_ms));
+            let phases = PHASES.into_iter().zip(sample.phases);
+            for (figure, value) in [(GAP, sample.gap_ms), (LOST, sample.lost)].into_iter().chain(phases) {
+                samples.add(&[name, figure], value);
+            }
         }
-        let column = |value: fn(&Sample) -> f64| sorted(&samples.iter().map(value).collect::<Vec<_>>());
-        let (gaps, median) = (column(|of| of.gap_ms), |values: Vec<f64>| Cell::from(quantile(&values, 0.5)));
-        table.row(vec![
-            name.into(),
-            quantile(&gaps, 0.5).into(),
-            quantile(&gaps, 0.95).into(),
-            quantile(&gaps, 1.0).into(),
-            Cell::Text(gaps.len().to_string()),
-            median(column(|of| of.phases[0])),
-            median(column(|of| of.phases[1])),
-            median(column(|of| of.phases[2])),
-            median(column(|of| of.lost)),
-        ]);
+        let at = |figure, q| Cell::from(quantile(&sorted(&samples.values(&[name, figure])), q));
+        let mut row =
+            vec![name.into(), at(GAP, 0.5), at(GAP, 0.95), at(GAP, 1.0), Cell::Text(runs.to_string())];
+        row.extend(PHASES.into_iter().chain([LOST]).map(|figure| at(figure, 0.5)));
+        table.row(row);
+        series.push(Series { label: name.to_owned(), colour: 0, values: samples.values(&[name, GAP]) });
     }
+    let subtitle = format!("{title}; {PAPER_RESULT}");
+    let svg = plot::boxes("Takeover time by fault", &subtitle, &[Panel { axis: GAP.to_owned(), series }])?;
+    options.write("handover.csv", &samples.csv())?;
+    options.write("handover.svg", &svg)?;
     Ok(vec![table])
 }
 
@@ -115,7 +128,7 @@ fn measure_handover(cluster: &mut Cluster, wanted: Owner, fault: Fault) -> Resul
 
 /// Opens tunnels until one is owned by a node with the wanted role.
 fn tunnel_of(cluster: &Cluster, wanted: Owner) -> Result<(Tunnel, Edge)> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..PLACEMENT_ATTEMPTS {
         let tunnel = Tunnel::open(&cluster.client)?;
         let sas = cluster.any()?.sas()?;
         let inner = tunnel.inner.to_string();
@@ -128,7 +141,7 @@ fn tunnel_of(cluster: &Cluster, wanted: Owner) -> Result<(Tunnel, Edge)> {
             return Ok((tunnel, owner));
         }
     }
-    Err(format!("no {wanted:?} owned the tunnel in {ATTEMPTS} attempts").into())
+    Err(format!("no {wanted:?} owned the tunnel in {PLACEMENT_ATTEMPTS} attempts").into())
 }
 
 /// Returns the phases that the new owner reports for the latest handover from `victim`.

@@ -1,6 +1,6 @@
 //! The node's resident memory by the number of tunnels.
 
-use super::Extent;
+use super::options::Options;
 use super::setup::gateway;
 use super::table::{Cell, Table};
 use crate::net::client::ClientPool;
@@ -12,16 +12,17 @@ use crate::support::outcome::{Context, Result};
 /// Number of clients that connect concurrently.
 const CONCURRENCY: usize = 32;
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
-    let tunnels: &'static [usize] = extent.choose(&[1, 200], &[1, 200, 2_000]);
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
+    let tunnels = options.tunnels(&[1, 200], &[1, 200, 2_000]);
     let world = World::new(env)?;
     let node = Pontoon::start(&world, &gateway().toml())?;
     let pid = node.pid().context("the node is not running")?;
     let none = resident_kib(pid)?;
+    let counts = tunnels.clone();
     let measured = world.client.within(move || -> Result<Vec<u64>> {
         let mut pool = ClientPool::open()?;
         let (mut up, mut resident) = (0, Vec::new());
-        for &count in tunnels {
+        for count in counts {
             pool.connect(count - up, CONCURRENCY)?;
             up = count;
             resident.push(resident_kib(pid)?);

@@ -6,8 +6,8 @@
 
 use std::time::Instant;
 
-use super::Extent;
 use super::measure::{CpuUsage, measure};
+use super::options::Options;
 use super::table::{Cell, Table, quantile, sorted};
 use crate::fixtures::single_node::Gateway;
 use crate::net::charon::{Charon, Connection, Settings};
@@ -16,16 +16,16 @@ use crate::net::world::pontoon::Pontoon;
 use crate::net::world::{TestEnv, World};
 use crate::support::outcome::{Context, Result, Stop};
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let mut sites = vec![Site::pontoon(env)?];
-    match Site::strongswan(env) {
+    match Site::strongswan(env, ESP) {
         Ok(site) => sites.push(site),
         Err(stop) if stop.is_skip() => println!("   strongSwan is skipped: {stop}"),
         Err(stop) => return Err(stop),
     }
-    let mut tables = vec![builtin_clients(&sites, extent)?];
+    let mut tables = vec![builtin_clients(&sites, options)?];
     if sites.len() > 1 {
-        tables.push(charon_clients(&sites, extent)?);
+        tables.push(charon_clients(&sites, options)?);
     }
     Ok(tables)
 }
@@ -52,14 +52,14 @@ impl Site {
         Ok(Site { name: "pontoon", pid, _gateway: GatewayProcess::Pontoon { _node: node }, world })
     }
 
-    pub fn strongswan(env: &TestEnv) -> Result<Site> {
+    pub fn strongswan(env: &TestEnv, esp: &str) -> Result<Site> {
         Charon::require()?;
         let world = World::new(env)?;
         world.assign_service_addresses()?;
         // DoS protection would reject most clients, which share one address. pontoon requests cookies and serves them.
         let settings = Settings { dos_protection: false, ..Settings::default() };
         let charon = Charon::start(&world.gateway, &world.path("gateway"), &settings)?;
-        charon.load(&Connection::gateway().suites(IKE, ESP))?;
+        charon.load(&Connection::gateway().suites(IKE, esp))?;
         let pid = charon.pid();
         Ok(Site { name: "strongSwan", pid, _gateway: GatewayProcess::Strongswan { _charon: charon }, world })
     }
@@ -94,9 +94,9 @@ impl Rounds {
 }
 
 /// Measures set-ups by the built-in initiator at several concurrencies.
-fn builtin_clients(sites: &[Site], extent: Extent) -> Result<Table> {
-    let loads = extent.choose([(1, 50), (16, 100), (128, 200)], [(1, 200), (16, 500), (128, 1_000)]);
-    let rounds = extent.choose(1, 3);
+fn builtin_clients(sites: &[Site], options: &Options) -> Result<Table> {
+    let loads = options.choose([(1, 50), (16, 100), (128, 200)], [(1, 200), (16, 500), (128, 1_000)]);
+    let rounds = options.rounds(1, 3);
     let mut samples: Vec<Rounds> = Vec::new();
     samples.resize_with(loads.len() * sites.len(), Rounds::default);
     for _ in 0..rounds {
@@ -159,8 +159,8 @@ fn connect(site: &Site, count: usize, concurrency: usize) -> Result<(ConnectStat
 }
 
 /// Measures sequential set-ups with strongSwan as the client.
-fn charon_clients(sites: &[Site], extent: Extent) -> Result<Table> {
-    let count = extent.choose(5, 30);
+fn charon_clients(sites: &[Site], options: &Options) -> Result<Table> {
+    let count = options.choose(5, 30);
     let mut clients = Vec::new();
     for site in sites {
         clients.push(Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?);

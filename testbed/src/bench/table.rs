@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 #[derive(Clone, Debug)]
 pub struct Table {
     title: String,
-    columns: Vec<&'static str>,
+    columns: Vec<String>,
     rows: Vec<Vec<Cell>>,
     notes: Vec<String>,
 }
@@ -48,8 +48,9 @@ impl Spread {
 }
 
 impl Table {
-    pub fn new(title: impl Into<String>, columns: &[&'static str]) -> Table {
-        Table { title: title.into(), columns: columns.to_vec(), rows: Vec::new(), notes: Vec::new() }
+    pub fn new(title: impl Into<String>, columns: &[&str]) -> Table {
+        let columns = columns.iter().map(|&name| name.to_owned()).collect();
+        Table { title: title.into(), columns, rows: Vec::new(), notes: Vec::new() }
     }
 
     /// Appends a row with one cell per column.
@@ -66,7 +67,7 @@ impl Table {
 
     pub fn json(&self) -> Value {
         let row = |cells: &Vec<Cell>| {
-            let named = self.columns.iter().zip(cells).map(|(name, cell)| ((*name).to_owned(), cell.json()));
+            let named = self.columns.iter().zip(cells).map(|(name, cell)| (name.clone(), cell.json()));
             Value::Object(named.collect::<Map<String, Value>>())
         };
         let rows: Vec<Value> = self.rows.iter().map(row).collect();
@@ -118,7 +119,7 @@ impl fmt::Display for Cell {
 }
 
 /// Formats a number with about three significant digits.
-fn short(number: f64) -> String {
+pub fn short(number: f64) -> String {
     match number.abs() {
         size if size >= 99.95 => format!("{number:.0}"),
         size if size >= 9.995 => format!("{number:.1}"),
@@ -131,7 +132,7 @@ impl fmt::Display for Table {
         writeln!(f, "   {}", self.title)?;
         let shown: Vec<Vec<String>> =
             self.rows.iter().map(|row| row.iter().map(Cell::to_string).collect()).collect();
-        let heads: Vec<String> = self.columns.iter().map(|&name| name.to_owned()).collect();
+        let heads: Vec<String> = self.columns.clone();
         let width = |at: usize| shown.iter().chain([&heads]).map(|row| row[at].chars().count()).max();
         let widths: Vec<usize> = (0..heads.len()).map(|at| width(at).unwrap_or(0)).collect();
         for row in [&heads].into_iter().chain(&shown) {

@@ -11,9 +11,9 @@
 
 use std::fmt;
 
-use super::Extent;
 use super::iperf::Iperf;
 use super::measure::{CpuUsage, measure};
+use super::options::Options;
 use super::setup::Site;
 use super::table::{Cell, Table};
 use crate::net::charon::{Charon, Connection, Settings};
@@ -21,7 +21,7 @@ use crate::net::client::{ESP, IKE, Tunnel};
 use crate::net::world::{SERVER, TestEnv};
 use crate::support::outcome::{Context, Result};
 
-pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
+pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     crate::support::exec::require("iperf3")?;
     let contenders = contenders(env)?;
     let mut tables = Vec::new();
@@ -29,7 +29,7 @@ pub fn run(env: &TestEnv, extent: Extent) -> Result<Vec<Table>> {
         if mode == Mode::Wire {
             contenders.iter().try_for_each(|contender| contender.site.world.turn_offloads_off())?;
         }
-        tables.push(compare(env, &contenders, mode, extent)?);
+        tables.push(compare(env, &contenders, mode, options)?);
     }
     Ok(tables)
 }
@@ -54,7 +54,7 @@ fn contenders(env: &TestEnv) -> Result<Vec<Contender>> {
     let mut contenders = Vec::new();
     match Charon::require() {
         Ok(()) => {
-            for site in [Site::pontoon(env)?, Site::strongswan(env)?] {
+            for site in [Site::pontoon(env)?, Site::strongswan(env, ESP)?] {
                 let charon =
                     Charon::start(&site.world.client, &site.world.path("client"), &Settings::default())?;
                 charon.load(&Connection::client("alice").suites(IKE, ESP))?;
@@ -71,8 +71,8 @@ fn contenders(env: &TestEnv) -> Result<Vec<Contender>> {
     Ok(contenders)
 }
 
-fn compare(env: &TestEnv, contenders: &[Contender], mode: Mode, extent: Extent) -> Result<Table> {
-    let (rounds, seconds) = extent.choose((1, 2), (3, 4));
+fn compare(env: &TestEnv, contenders: &[Contender], mode: Mode, options: &Options) -> Result<Table> {
+    let (rounds, seconds) = (options.rounds(1, 3), options.seconds(2, 4));
     let mut table = Table::new(
         format!("{mode}, {ESP}, one TCP stream, {rounds} alternating rounds of {seconds} s"),
         &[

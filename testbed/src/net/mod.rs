@@ -2,5 +2,7 @@
 
 pub mod charon;
 pub(crate) mod client;
+pub(crate) mod population;
+pub(crate) mod streams;
 pub mod tshark;
 pub mod world;

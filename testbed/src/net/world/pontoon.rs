@@ -6,7 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -128,7 +128,8 @@ impl Pontoon {
         let program = if self.build == Build::Released { released_program()? } else { program()? };
         let mut command = self.inside(&program);
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
-        command.env("RUST_BACKTRACE", "1").env("RUST_LOG", LOG_FILTER);
+        let filter = if MEASURED.get().is_some() { "info" } else { LOG_FILTER };
+        command.env("RUST_BACKTRACE", "1").env("RUST_LOG", filter);
         if let Some(variable) = self.build.variable() {
             if !crate::support::cargo::FAULTS {
                 return Err(Stop::Skipped(format!(
@@ -407,8 +408,18 @@ profile  = "{profile}"
     )
 }
 
-/// Finds the `pontoon` program built beside this one.
+static MEASURED: OnceLock<PathBuf> = OnceLock::new();
+
+/// Makes all nodes of a benchmark run this program, without the log line for each block that the checkers need.
+pub fn measure(program: PathBuf) -> Result {
+    MEASURED.set(program).map_err(|_| "the program to measure is already set".into())
+}
+
+/// Returns the program given to `measure`, or else the `pontoon` built beside this program.
 pub fn program() -> Result<PathBuf> {
+    if let Some(measured) = MEASURED.get() {
+        return Ok(measured.clone());
+    }
     let own = exec::own_program()?;
     let folder = own.parent().context("the testbed program has no parent directory")?;
     let candidates = [folder.join("pontoon"), folder.join("../pontoon")];

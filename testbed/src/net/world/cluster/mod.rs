@@ -249,7 +249,8 @@ impl Cluster {
         Ok(())
     }
 
-    fn form(&mut self, members: usize, gateway_toml: &str) -> Result {
+    /// Forms a cluster of the first `members` nodes and applies the gateway configuration.
+    pub fn form(&mut self, members: usize, gateway_toml: &str) -> Result {
         self.absent = self.edges().skip(1).collect();
         self.node(Edge(0)).cli_ok(&["init", "--name", "test"])?;
         for edge in self.edges().take(members).skip(1) {
