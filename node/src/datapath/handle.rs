@@ -127,8 +127,14 @@ pub fn prepare(workers: Vec<Worker>) -> std::io::Result<(DatapathHandle, Reports
         let event_loop = EventLoop::new(worker, SystemClock, channel.counters.clone(), queues, outlet)?;
         unspawned.push(UnspawnedWorker { event_loop, poller, woken: channel.woken.clone() });
     }
-    let shared =
-        HandleState { workers: channels, stats: ChildStatsMap::default(), inlet, directory, shared_mac, lease };
+    let shared = HandleState {
+        workers: channels,
+        stats: ChildStatsMap::default(),
+        inlet,
+        directory,
+        shared_mac,
+        lease,
+    };
     Ok((DatapathHandle(Arc::new(shared)), reports, unspawned))
 }
 

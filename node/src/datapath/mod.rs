@@ -25,6 +25,7 @@
 //! | `traffic` | packets and bytes per segment |
 //! | `backlog` | the SAs of a newly served segment, installed on demand |
 //! | `worker` | the event loop |
+//! | `commands` | the execution of commands |
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `relay` | passing packets to the node and worker that serve their segment |
 //! | `directory` | the segment of an inner packet, among all SAs of the cluster |
@@ -36,6 +37,7 @@
 
 mod backlog;
 mod child_stats;
+mod commands;
 mod counters;
 pub mod directory;
 mod early;

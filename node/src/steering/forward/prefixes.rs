@@ -18,7 +18,7 @@ const LOWEST: Network = Network { address: std::net::IpAddr::V4(Ipv4Addr::UNSPEC
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     Segment(Segment),
-    /// SAs of several segments have the prefix. The choice depends on their age and owners, and is left to the relay.
+    /// SAs of several segments have the prefix. The choice depends on their other selectors and age, and is left to the relay.
     Relay,
 }
 
