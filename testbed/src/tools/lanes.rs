@@ -28,17 +28,21 @@ pub fn of_tier(full: bool) -> (Vec<Scenario>, Vec<Scenario>) {
     chosen.partition(|one| !full || !EXCLUSIVE_PREFIXES.iter().any(|name| one.name.starts_with(name)))
 }
 
-/// Runs scenarios, `concurrency` at a time, and returns their results.
-pub fn run(scenarios: &[Scenario], concurrency: usize) -> Vec<Item> {
+/// Runs scenarios, `concurrency` at a time, and returns their results. `workers` replaces the nodes' default number of
+/// workers.
+pub fn run(scenarios: &[Scenario], concurrency: usize, workers: Option<usize>) -> Vec<Item> {
     let failed = |name, stop| vec![Item::new(name, &Err(stop), Duration::ZERO)];
-    let one = |scenario: &Scenario| run_one(scenario.name).unwrap_or_else(|stop| failed(scenario.name, stop));
+    let one = |scenario: &Scenario| {
+        run_one(scenario.name, workers).unwrap_or_else(|stop| failed(scenario.name, stop))
+    };
     parallel_map(concurrency, scenarios.iter(), one).concat()
 }
 
-fn run_one(name: &str) -> Result<Vec<Item>> {
+fn run_one(name: &str, workers: Option<usize>) -> Result<Vec<Item>> {
     let report = tempfile::NamedTempFile::new().context("report file")?;
     let mut command = Command::new(exec::own_program()?);
     command.args(["netns", "--built", "--exact", name, "--report"]).arg(report.path());
+    command.envs(workers.map(|workers| ("PONTOON_WORKERS", workers.to_string())));
     let output = command.output().context(exec::show(&command))?;
     print!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let text = std::fs::read_to_string(report.path()).context("report file")?;

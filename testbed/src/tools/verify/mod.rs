@@ -69,13 +69,18 @@ pub fn verify(choice: VerifyOptions) -> Result<bool> {
         if let Some(Ok(Err(why))) = newer.map(|newer| newer.join()) {
             println!("   no newer strongSwan: {why}");
         }
-        run.scenarios("scenarios", &parallel, lanes::CONCURRENCY);
+        run.scenarios("scenarios", &parallel, lanes::CONCURRENCY, None);
+        if choice.full {
+            let (quick, _) = lanes::of_tier(false);
+            run.scenarios("with one worker", &quick, lanes::CONCURRENCY, Some(1));
+            run.scenarios("with four workers", &quick, lanes::CONCURRENCY, Some(4));
+        }
         if let Err(panic) = background.join() {
             std::panic::resume_unwind(panic);
         }
         if choice.full {
             run.group("real-time tests", || libtest::timed(&programs));
-            run.scenarios("real-time scenarios", &exclusive, 1);
+            run.scenarios("real-time scenarios", &exclusive, 1, None);
         }
     });
     Ok(run.finish())
@@ -138,13 +143,19 @@ impl Run {
         }
     }
 
-    fn scenarios(&self, name: &'static str, scenarios: &[Scenario], concurrency: usize) {
+    fn scenarios(
+        &self,
+        name: &'static str,
+        scenarios: &[Scenario],
+        concurrency: usize,
+        workers: Option<usize>,
+    ) {
         let possible = match self.choice.without_scenarios {
             true => Err(Stop::Skipped("skipped by request".into())),
             false => sandbox::require(),
         };
         self.group(name, || match &possible {
-            Ok(()) => Ok(lanes::run(scenarios, concurrency)),
+            Ok(()) => Ok(lanes::run(scenarios, concurrency, workers)),
             Err(_) => {
                 Ok(scenarios.iter().map(|one| Item::new(one.name, &possible, Duration::ZERO)).collect())
             }
