@@ -15,18 +15,18 @@ const CARGO_DEB_VERSION: &str = "3.8.0";
 /// Builds the package in `target/debian`. cargo-deb prints its path.
 pub fn deb() -> Result {
     let cargo_deb = cargo_deb()?;
-    let program = program("release")?;
+    let program = release_program()?;
     generate_assets(&program, &program.with_file_name("dist"))?;
     // Without `--strip`, cargo-deb keeps the line tables of the release profile.
     let arguments = ["--package", "node", "--no-build", "--locked", "--strip"];
     cargo::run(Command::new(cargo_deb).args(arguments).current_dir(root()))
 }
 
-/// Builds `pontoon` without features, as users install it, and returns its path. `profile` is `release` or `demo`.
-pub fn program(profile: &str) -> Result<PathBuf> {
-    let build = ["build", "--profile", profile, "--locked", "--package", "node", "--bin", "pontoon"];
+/// Builds `pontoon` as users install it, and returns its path. A release build cannot contain fault injection.
+pub fn release_program() -> Result<PathBuf> {
+    let build = ["build", "--release", "--locked", "--package", "node", "--bin", "pontoon"];
     cargo::run(&mut cargo::command(&build))?;
-    Ok(target_dir()?.join(profile).join("pontoon"))
+    Ok(target_dir()?.join("release/pontoon"))
 }
 
 /// Replaces `dir` with the manual pages and completions that `program` generates.

@@ -6,7 +6,7 @@ use std::process::Command;
 use super::docker;
 use crate::net::world::sandbox;
 use crate::support::outcome::{Context, Result};
-use crate::support::{cargo, exec, root};
+use crate::support::{exec, root};
 use crate::tools::package;
 
 const BASE: &str = "pontoon/base";
@@ -42,9 +42,7 @@ pub fn make() -> Result {
         std::fs::copy(&path, scripts.join(name)).context(path.display())?;
     }
     let program = context.path().join("pontoon");
-    // `cargo verify --full`, which has fault injection itself, saves the minutes of a release build.
-    let built = package::program(if cargo::FAULTS { "demo" } else { "release" })?;
-    std::fs::copy(built, &program).context("the program")?;
+    std::fs::copy(package::release_program()?, &program).context("the program")?;
     exec::run(Command::new("strip").arg(&program))?;
     let dockerfile = scripts.join("Dockerfile");
     for target in ["gateway", "client", "server"] {
