@@ -3,27 +3,16 @@
 //! The choice follows `ipsec::esp::Table::select`: the longest remote prefix, then the newest Child SA whose selectors
 //! admit the packet. It is therefore the same on every node and worker, wherever the SAs are served.
 //!
-//! All workers share one directory, and it shares the records with the replicated state, because a copy for each worker
-//! would multiply the memory per tunnel. A worker takes the read lock once per batch, for the lookups only.
+//! All workers share one directory, because a copy for each would multiply the memory per tunnel. A worker takes the
+//! read lock once per batch, for the lookups only.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::{Flow, Routes, selectors};
 use ipsec::policy::Selector;
-use ipsec::record::{ChildPhase, ChildRecord, IkeRecord};
-use ipsec::types::{Segment, Spi};
-
-/// An IKE SA, as far as the directory needs it.
-pub trait Children: Send + Sync {
-    fn children(&self) -> &[ChildRecord];
-}
-
-impl Children for IkeRecord {
-    fn children(&self) -> &[ChildRecord] {
-        &self.children
-    }
-}
+use ipsec::record::{ChildPhase, ChildRecord};
+use ipsec::types::{Millis, Segment, Spi};
 
 /// A handle to the directory. Clones share their state.
 #[derive(Clone, Default)]
@@ -32,15 +21,32 @@ pub struct Directory(Arc<RwLock<Index>>);
 #[derive(Default)]
 pub(super) struct Index {
     routes: Routes<Spi>,
-    sas: HashMap<Spi, Arc<dyn Children>>,
+    sas: HashMap<Spi, Box<[Child]>>,
+}
+
+/// The parts of a Child SA that decide which packets it carries.
+#[derive(PartialEq)]
+struct Child {
+    /// The local selectors, followed by the remote ones.
+    selectors: Box<[Selector]>,
+    local_len: usize,
+    established_at: Millis,
 }
 
 impl Directory {
-    /// Adds, replaces or, for `None`, removes IKE SAs. Workers wait meanwhile, so pass a few hundred at most.
-    pub fn update<T: Children + 'static>(&self, sas: impl IntoIterator<Item = (Spi, Option<Arc<T>>)>) {
-        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        for (spi, sa) in sas {
-            index.set(spi, sa.map(|sa| sa as Arc<dyn Children>));
+    /// Replaces the Child SAs of IKE SAs; an empty list removes the IKE SA. Workers wait for the changes to be entered,
+    /// so pass a few hundred SAs at most.
+    pub fn update<'a>(&self, sas: impl IntoIterator<Item = (Spi, &'a [ChildRecord])>) {
+        let index = self.read();
+        let changed: Vec<(Spi, Box<[Child]>)> = sas
+            .into_iter()
+            .map(|(spi, children)| (spi, children.iter().filter_map(Child::of).collect::<Box<[Child]>>()))
+            .filter(|(spi, children)| index.children(*spi) != &children[..])
+            .collect();
+        drop(index);
+        if !changed.is_empty() {
+            let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            changed.into_iter().for_each(|(spi, children)| index.set(spi, children));
         }
     }
 
@@ -56,39 +62,51 @@ impl Directory {
 
 impl Index {
     /// Returns the segment of the SA that carries `flow`. Unless `exact` is set, the only SA for a destination is
-    /// returned without reading its record: its owner checks the selectors in any case.
+    /// returned without reading its selectors: its owner checks the selectors in any case.
     pub fn segment(&self, flow: &Flow, exact: bool) -> Option<Segment> {
         let mut levels = self.routes.candidates(flow.destination);
         if let (false, Some([only]), None) = (exact, levels.next(), levels.next()) {
             return Some(only.segment());
         }
-        let carries = |child: &&ChildRecord| {
-            !matches!(child.phase, ChildPhase::Closing { .. })
-                && selectors::admit_outbound(&child.local_ts, &child.remote_ts, flow)
+        let carries = |child: &&Child| {
+            let (local, remote) = child.selectors.split_at(child.local_len);
+            selectors::admit_outbound(local, remote, flow)
         };
-        let newest = |spi: &Spi| {
-            let children = self.sas.get(spi)?.children().iter().filter(carries);
-            Some((children.map(|child| child.established_at).max()?, *spi))
+        let newest = |&spi: &Spi| {
+            Some((self.children(spi).iter().filter(carries).map(|child| child.established_at).max()?, spi))
         };
         let (_, spi) =
             self.routes.candidates(flow.destination).find_map(|sas| sas.iter().filter_map(newest).max())?;
         Some(spi.segment())
     }
 
-    fn set(&mut self, spi: Spi, sa: Option<Arc<dyn Children>>) {
-        let before = match sa.clone() {
-            Some(sa) => self.sas.insert(spi, sa),
-            None => self.sas.remove(&spi),
-        };
-        if !remote(&before).eq(remote(&sa)) {
-            remote(&before).for_each(|selector| self.routes.remove(selector, spi));
-            remote(&sa).for_each(|selector| self.routes.insert(selector, spi));
+    fn children(&self, spi: Spi) -> &[Child] {
+        self.sas.get(&spi).map_or(&[], |children| children)
+    }
+
+    fn set(&mut self, spi: Spi, children: Box<[Child]>) {
+        let before = self.sas.remove(&spi).unwrap_or_default();
+        before.iter().flat_map(Child::remote).for_each(|selector| self.routes.remove(selector, spi));
+        children.iter().flat_map(Child::remote).for_each(|selector| self.routes.insert(selector, spi));
+        if !children.is_empty() {
+            self.sas.insert(spi, children);
         }
     }
 }
 
-fn remote(sa: &Option<Arc<dyn Children>>) -> impl Iterator<Item = &Selector> {
-    sa.iter().flat_map(|sa| sa.children()).flat_map(|child| &child.remote_ts)
+impl Child {
+    /// Returns `None` for a Child SA that is being deleted, on which nothing is sent.
+    fn of(record: &ChildRecord) -> Option<Child> {
+        (!matches!(record.phase, ChildPhase::Closing { .. })).then(|| Child {
+            selectors: [&record.local_ts[..], &record.remote_ts].concat().into(),
+            local_len: record.local_ts.len(),
+            established_at: record.established_at,
+        })
+    }
+
+    fn remote(&self) -> &[Selector] {
+        &self.selectors[self.local_len..]
+    }
 }
 
 impl std::fmt::Debug for Directory {

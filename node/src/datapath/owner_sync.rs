@@ -85,7 +85,8 @@ impl OwnerSync {
 
     async fn sync_sas(&self, state: &State, spis: &[Spi]) {
         for batch in spis.chunks(SAS_PER_BATCH) {
-            self.worker.directory().update(batch.iter().map(|&spi| (spi, state.record(spi).cloned())));
+            let children = |spi| state.record(spi).map_or(&[][..], |record| &record.children);
+            self.worker.directory().update(batch.iter().map(|&spi| (spi, children(spi))));
             if batch.len() == SAS_PER_BATCH {
                 tokio::task::yield_now().await;
             }

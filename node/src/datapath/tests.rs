@@ -14,7 +14,7 @@ use ipsec::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 use tokio::sync::mpsc;
 
 use super::counters::Counters;
-use super::directory::{Children, Directory};
+use super::directory::Directory;
 use super::handle::{REPORTS_MAX, SharedMacSides, Worker};
 use super::message::{WorkerCommand, WorkerReport};
 use super::ports::{Port, PortKind};
@@ -140,12 +140,6 @@ fn client() -> Table {
     table
 }
 
-impl Children for Vec<ChildRecord> {
-    fn children(&self) -> &[ChildRecord] {
-        self
-    }
-}
-
 impl TestWorker {
     fn new() -> TestWorker {
         let [worker] = TestWorker::of_one_node();
@@ -164,7 +158,7 @@ impl TestWorker {
 
     /// Enters an IKE SA with these Child SAs in the directory.
     fn enter(&self, ike: Spi, children: Vec<ChildRecord>) {
-        self.directory.update([(ike, Some(Arc::new(children)))]);
+        self.directory.update([(ike, &children[..])]);
     }
 
     fn with(index: usize, inlet: Inlet, outlet: inlet::Outlet, directory: Directory) -> TestWorker {

@@ -189,7 +189,7 @@ fn inner_packet_is_relayed_to_owner_and_sent_to_client() {
     assert_eq!(wrong.dropped(DropReason::NoPolicy), 1, "no SA covers the address");
     deliver_frames(&socket, &mut owner);
     assert_eq!(owner.client_opens(), [downstream(100)]);
-    wrong.directory.update([(IKE, None::<Arc<Vec<ChildRecord>>>)]);
+    wrong.enter(IKE, Vec::new());
     wrong.inside.deliver(&downstream(100));
     wrong.run_once();
     assert_eq!((socket.take().len(), wrong.dropped(DropReason::NoPolicy)), (0, 2), "the SA is gone");
