@@ -76,6 +76,7 @@ fn moves(env: &TestEnv, steering: &'static str) -> Result {
 fn relay(env: &TestEnv) -> Result {
     let spec = ClusterSpec { steering: "external", workers: WORKERS, ..ClusterSpec::relaxed() };
     let fixture = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    fixture.cluster.block_forwarding()?;
     set_next_hops(&fixture, &fixture.cluster.present())?;
     fixture.client.initiate(ALICE)?;
     let (cluster, owner) = (&fixture.cluster, fixture.owner()?);
