@@ -233,9 +233,28 @@ fn open(options: &TunOptions, multi_queue: Option<MultiQueue>) -> io::Result<Tun
 
 /// Attaches `fd` to the device that another queue has created, or else creates the device and returns true.
 fn attach(fd: libc::c_int, name: &str, multi_queue: Option<&MultiQueue>) -> io::Result<bool> {
-    let mut ours = multi_queue.map(|index| index.lock().unwrap_or_else(PoisonError::into_inner));
-    let existing = index_of(name)?;
-    let creates = existing.is_none() || ours.as_deref() != Some(&existing);
+    // IFF_TUN_EXCL: never attach to a device of that name that another program has created.
+    let Some(multi_queue) = multi_queue else {
+        return set_interface(fd, name, libc::IFF_TUN_EXCL).map(|()| true);
+    };
+    let mut ours = multi_queue.lock().unwrap_or_else(PoisonError::into_inner);
+    // Try to create it first: a device that is being deleted can still be found by its name.
+    match set_interface(fd, name, libc::IFF_MULTI_QUEUE | libc::IFF_TUN_EXCL) {
+        Err(_) if ours.is_some() && *ours == index_of(name)? => {
+            set_interface(fd, name, libc::IFF_MULTI_QUEUE)?
+        }
+        created => created?,
+    }
+    // Without an owner, any local user could attach a further queue and read the cleartext.
+    let owner = libc::c_ulong::from(rustix::process::geteuid().as_raw());
+    // SAFETY: this request takes the user ID by value.
+    check(unsafe { libc::ioctl(fd, libc::TUNSETOWNER, owner) })?;
+    let index = index_of(name)?;
+    Ok(std::mem::replace(&mut *ours, index) != index)
+}
+
+/// Attaches `fd` to the device `name`, which is created if it does not exist.
+fn set_interface(fd: libc::c_int, name: &str, flags: libc::c_int) -> io::Result<()> {
     // SAFETY: a zeroed `ifreq` is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     if name.len() >= request.ifr_name.len() {
@@ -244,21 +263,10 @@ fn attach(fd: libc::c_int, name: &str, multi_queue: Option<&MultiQueue>) -> io::
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from as libc::c_char;
     }
-    // IFF_TUN_EXCL: never attach to a device of that name that another program has created.
-    let exclusive = if creates { libc::IFF_TUN_EXCL } else { 0 };
-    let queues = if ours.is_some() { libc::IFF_MULTI_QUEUE } else { 0 };
-    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | exclusive | queues;
+    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags;
     request.ifr_ifru.ifru_flags = flags as libc::c_short;
     // SAFETY: the kernel reads and writes one `ifreq` through a valid pointer.
-    check(unsafe { libc::ioctl(fd, libc::TUNSETIFF, &raw mut request) })?;
-    if let Some(ours) = ours.as_deref_mut().filter(|_| creates) {
-        // Without an owner, any local user could attach a further queue and read the cleartext.
-        let owner = libc::c_ulong::from(rustix::process::geteuid().as_raw());
-        // SAFETY: this request takes the user ID by value.
-        check(unsafe { libc::ioctl(fd, libc::TUNSETOWNER, owner) })?;
-        *ours = index_of(name)?;
-    }
-    Ok(creates)
+    check(unsafe { libc::ioctl(fd, libc::TUNSETIFF, &raw mut request) })
 }
 
 /// Sets the header size, offloads and queue length of a new device. Returns the offloads that the kernel supports.
