@@ -233,24 +233,38 @@ fn open(options: &TunOptions, multi_queue: Option<MultiQueue>) -> io::Result<Tun
 
 /// Attaches `fd` to the device that another queue has created, or else creates the device and returns true.
 fn attach(fd: libc::c_int, name: &str, multi_queue: Option<&MultiQueue>) -> io::Result<bool> {
-    // IFF_TUN_EXCL: never attach to a device of that name that another program has created.
     let Some(multi_queue) = multi_queue else {
-        return set_interface(fd, name, libc::IFF_TUN_EXCL).map(|()| true);
+        return create_or_join(fd, name, 0, None).map(|()| true);
     };
     let mut ours = multi_queue.lock().unwrap_or_else(PoisonError::into_inner);
-    // Try to create it first: a device that is being deleted can still be found by its name.
-    match set_interface(fd, name, libc::IFF_MULTI_QUEUE | libc::IFF_TUN_EXCL) {
-        Err(_) if ours.is_some() && *ours == index_of(name)? => {
-            set_interface(fd, name, libc::IFF_MULTI_QUEUE)?
-        }
-        created => created?,
-    }
+    create_or_join(fd, name, libc::IFF_MULTI_QUEUE, *ours)?;
     // Without an owner, any local user could attach a further queue and read the cleartext.
     let owner = libc::c_ulong::from(rustix::process::geteuid().as_raw());
     // SAFETY: this request takes the user ID by value.
     check(unsafe { libc::ioctl(fd, libc::TUNSETOWNER, owner) })?;
     let index = index_of(name)?;
     Ok(std::mem::replace(&mut *ours, index) != index)
+}
+
+/// Creates the device for `fd`, or joins it if its index is `ours`. Never attaches to another program's device.
+fn create_or_join(fd: libc::c_int, name: &str, flags: libc::c_int, ours: Option<u32>) -> io::Result<()> {
+    // A deleted device detaches its queues some milliseconds before the kernel lets its name be used again.
+    const ATTEMPTS_MAX: usize = 1_000;
+    let is_busy =
+        |result: &io::Result<()>| matches!(result, Err(error) if error.raw_os_error() == Some(libc::EBUSY));
+    for _ in 0..ATTEMPTS_MAX {
+        let mut result = set_interface(fd, name, flags | libc::IFF_TUN_EXCL);
+        match index_of(name)? {
+            Some(index) if Some(index) != ours => return result,
+            Some(_) if is_busy(&result) => result = set_interface(fd, name, flags),
+            _ => {}
+        }
+        if !is_busy(&result) {
+            return result;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Err(io::Error::from_raw_os_error(libc::EBUSY))
 }
 
 /// Attaches `fd` to the device `name`, which is created if it does not exist.
