@@ -8,12 +8,12 @@
 mod common;
 
 use common::{init_cluster, me, options, reopen, rotate, runtime, secret};
-use raft::state::{Command, NewMember, State, supported_version};
+use raft::state::{Command, LATEST_VERSION, NewMember, State, supported_version};
 use raft::store::StoreError;
 use raft::{Cluster, Fatal, OpenError, Opened, ProposeError};
 
 /// A command as encoded by the next version.
-const SWEEP_TOKENS: &[u8] = include_bytes!("golden/command-sweep-tokens.v2.bin");
+const SWEEP_TOKENS: &[u8] = include_bytes!("golden/command-sweep-tokens.v3.bin");
 
 fn is_too_old(error: &StoreError) -> bool {
     let why = format!(
@@ -84,7 +84,7 @@ fn newer_snapshot_is_refused_with_version_error() {
 
 #[test]
 fn next_version_command_is_rejected_by_current_version() {
-    if supported_version() > 1 {
+    if supported_version() > LATEST_VERSION {
         return check_as_next_version();
     }
     assert_eq!(Command::decode(SWEEP_TOKENS), Err(raft::state::DecodeError::Unknown));

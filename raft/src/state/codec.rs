@@ -28,7 +28,7 @@ use super::segments::{Assign, Cause, Owner, SegmentState, SetStandby, Takeover};
 use super::tokens::{CreateToken, TokenId, TokenProof, TokenUse};
 use super::version::ClusterId;
 #[cfg(feature = "next-version")]
-use super::version::supported_version;
+use super::version::{LATEST_VERSION, supported_version};
 use crate::proto::command as pb;
 
 /// The format version that this binary writes; currently the only one.
@@ -272,7 +272,9 @@ impl TryFrom<pb::Kind> for Command {
                 Command::SetSuffrage { node: NodeId(it.node), suffrage: suffrage(it.suffrage)? }
             }
             #[cfg(feature = "next-version")]
-            pb::Kind::SweepTokens(at) if supported_version() > 1 => Command::SweepTokens(Millis(at)),
+            pb::Kind::SweepTokens(at) if supported_version() > LATEST_VERSION => {
+                Command::SweepTokens(Millis(at))
+            }
             pb::Kind::SweepTokens(_) => return Err(DecodeError::Unknown),
         })
     }

@@ -96,7 +96,7 @@ impl Command {
     pub fn min_version(&self) -> u32 {
         match self {
             #[cfg(feature = "next-version")]
-            Command::SweepTokens(_) => 2,
+            Command::SweepTokens(_) => super::LATEST_VERSION + 1,
             _ => 1,
         }
     }

@@ -55,7 +55,7 @@ pub use snapshot::{SnapshotDecoder, SnapshotError};
 pub use stale::Stale;
 pub use tokens::{CreateToken, Token, TokenId, TokenProof, TokenUse, Tokens};
 pub use tombstones::Tombstones;
-pub use version::{Cluster, ClusterId, supported_version, unsupported_version_message};
+pub use version::{Cluster, ClusterId, LATEST_VERSION, supported_version, unsupported_version_message};
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use raft::state::LATEST_VERSION;
+
 use super::Scenario;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
 use super::steps::{edges, expect_exit, restart_and_rebalance};
@@ -24,6 +26,7 @@ pub(super) const LIST: &[Scenario] = &[Scenario {
     run: upgrade,
 }];
 
+const CURRENT: u64 = LATEST_VERSION as u64;
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Log message of the next version's new command.
 const NEW_FEATURE_LOG: &str = "removing expired join tokens";
@@ -42,13 +45,13 @@ fn upgrade(env: &TestEnv) -> Result {
         }
         expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
         replace_build(cluster, probes, second, Build::Next)?;
-        ensure!(version(cluster)? == 1, "the next version was activated without `upgrade`");
+        ensure!(version(cluster)? == CURRENT, "the next version was activated without `upgrade`");
         let uses_new_feature =
             |cluster: &Cluster| cluster.logs().iter().any(|(_, log)| log.contains(NEW_FEATURE_LOG));
         ensure!(!uses_new_feature(cluster), "a command of the next version was used before its activation");
 
         cluster.node(second).cli_ok(&["upgrade"])?;
-        ensure!(version(cluster)? == 2, "the next version is not active");
+        ensure!(version(cluster)? == CURRENT + 1, "the next version is not active");
         let again = cluster.node(third).cli_ok(&["upgrade"])?;
         ensure!(again.contains("nothing was done"), "a second upgrade printed {again}");
         eventually(TIMEOUT, || {
@@ -78,14 +81,13 @@ fn version(cluster: &Cluster) -> Result<u64> {
 /// Checks that the older program can neither start on a member's data nor join, that both sides report why, and that
 /// the newer program finds the data intact.
 fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) -> Result {
-    const WHY: &str = "supports only up to 1";
     cluster.stop(member)?;
     cluster.install(member, Build::Current);
     cluster.restart(member)?;
     cluster.wait_failure_exit(member)?;
     let log = cluster.node(member).log();
     ensure!(
-        log.contains(WHY),
+        log.contains(&format!("supports only up to {CURRENT}")),
         "the node does not report that it is too old: {}",
         crate::support::exec::tail(&log, 10)
     );
@@ -95,7 +97,7 @@ fn check_old_build_refused(cluster: &mut Cluster, member: Edge, new_node: Edge) 
 
     let host = cluster.present()[0];
     let token = cluster.node(host).cli_ok(&["token", "create"])?;
-    let why = "does not support cluster version 2";
+    let why = &format!("does not support cluster version {}", CURRENT + 1);
     expect_exit(cluster.node(new_node), &["join", &host.advertised(), "--token", token.trim()], 1, why)?;
     let log = cluster.node(host).log();
     ensure!(log.contains(why), "the member does not give the reason: {log}");

@@ -64,7 +64,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("set-suffrage", Command::SetSuffrage { node: NodeId(5), suffrage: Suffrage::Learner }),
     ];
     #[cfg(feature = "next-version")]
-    if supported_version() > 1 {
+    if supported_version() > crate::state::LATEST_VERSION {
         return [commands, vec![("sweep-tokens", Command::SweepTokens(Millis(77)))]].concat();
     }
     commands
