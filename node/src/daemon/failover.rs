@@ -36,8 +36,9 @@ use crate::segment::NodeContext;
 /// Interval between metric updates.
 const METRICS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval between updates of the detour through the leader.
+/// Interval between updates of the detour through the leader, while it is in use and otherwise.
 const DETOUR_INTERVAL: Duration = Duration::from_millis(20);
+const DETOUR_IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The inputs of the failover components, in addition to the node context.
 pub struct FailoverConfig {
@@ -154,19 +155,18 @@ async fn refresh_sessions(mesh: Mesh, links: Arc<dyn PeerLinks>) {
 /// unreachable. The detour uses one of a packet's two hops, so a migration in such a network may lose packets.
 async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor) {
     let mut changes = peer_monitor.subscribe();
-    let mut ticker = tokio::time::interval(DETOUR_INTERVAL);
     loop {
-        tokio::select! {
-            _ = ticker.tick() => {}
-            _ = changes.changed() => {}
-        }
         let (me, state, leader) = (cluster.node(), cluster.state(), cluster.status().leader);
         let is_heard = |node: NodeId| peer_monitor.state(node) == Some(PeerState::Alive);
         let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
-        mesh.set_detour(Detour {
+        let detour = Detour {
             unreachable: others.filter(|node| !is_heard(*node)).collect(),
             via: leader.filter(|leader| is_heard(*leader)),
-        });
+        };
+        let interval = if detour.unreachable.is_empty() { DETOUR_IDLE_INTERVAL } else { DETOUR_INTERVAL };
+        mesh.set_detour(detour);
+        drop(state);
+        let _ = tokio::time::timeout(interval, changes.changed()).await;
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arc_swap::ArcSwap;
 use ipsec::esp::{AdvancedEdges, ChildStats};
 use ipsec::types::{ChildSpi, Segment};
+use tokio::sync::Notify;
 
 use super::message::WorkerCommand;
 
@@ -19,7 +20,11 @@ pub struct SegmentStats(Mutex<HashMap<ChildSpi, Arc<ChildStats>>>);
 
 /// One worker's Child SAs whose replay window has advanced.
 #[derive(Debug, Default)]
-pub(super) struct EdgeList(Mutex<AdvancedEdges>);
+pub(super) struct EdgeList {
+    list: Mutex<AdvancedEdges>,
+    /// Notified when entries are added.
+    pub added: Notify,
+}
 
 impl Default for ChildStatsMap {
     fn default() -> Self {
@@ -65,11 +70,12 @@ impl EdgeList {
     /// for every packet, and the list is bounded by the number of Child SAs.
     pub fn append(&self, advanced: &mut AdvancedEdges) {
         if !advanced.is_empty() {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).append(advanced);
+            self.list.lock().unwrap_or_else(PoisonError::into_inner).append(advanced);
+            self.added.notify_one();
         }
     }
 
     pub fn take(&self) -> AdvancedEdges {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.list.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

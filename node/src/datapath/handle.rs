@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
+use futures_util::future::select_all;
 use ipsec::esp::ChildStats;
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use tokio::sync::{mpsc, oneshot};
@@ -219,6 +220,11 @@ impl DatapathHandle {
     pub fn take_advanced_edges(&self) -> Vec<(ChildSpi, EspSeq)> {
         let advanced = self.counters().flat_map(|counters| counters.edges.take());
         advanced.map(|(child, stats)| (child, stats.take_edge())).collect()
+    }
+
+    /// Waits until an anti-replay window advances. Returns at once if one has advanced since the last wait.
+    pub async fn edge_advanced(&self) {
+        select_all(self.counters().map(|counters| Box::pin(counters.edges.added.notified()))).await;
     }
 
     /// Returns whether this node serves the Child SA and its window's right edge is below `edge`.

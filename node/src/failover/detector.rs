@@ -198,6 +198,11 @@ impl Detector {
         self.nodes.iter().filter(|(_, peer)| fenced(peer)).map(|(&node, _)| node).collect()
     }
 
+    /// Returns whether every peer is alive and not fenced.
+    pub fn is_healthy(&self) -> bool {
+        self.nodes.values().all(|peer| peer.state == PeerState::Alive && !peer.fenced)
+    }
+
     /// Returns the time when `node` was last heard while not isolated.
     pub fn last_heard(&self, node: NodeId) -> Option<Millis> {
         self.nodes.get(&node).map(|peer| peer.alive_at)

@@ -106,6 +106,11 @@ impl PeerMonitor {
         self.0.isolated.load(Ordering::Relaxed)
     }
 
+    /// Returns whether all peers are alive and no node is fenced or isolated. Subscribers are notified when this ends.
+    pub fn is_healthy(&self) -> bool {
+        !self.is_fenced() && !self.is_isolated() && self.detector().is_healthy()
+    }
+
     /// Returns the number of heartbeat rounds so far, which shows that the mesh thread is running.
     pub fn rounds(&self) -> u64 {
         self.0.rounds.load(Ordering::Relaxed)

@@ -44,6 +44,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Maximum interval between checks. Peer liveness is not refreshed more often than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Interval between checks while all nodes are healthy. A change of voters that is noticed late only delays a takeover.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A leader resigns after being isolated for this long. One that was only stalled gets responses again immediately.
 const RESIGN_AFTER: Duration = Duration::from_millis(100);
 const RESIGN_RETRY: Duration = Duration::from_secs(1);
@@ -92,15 +95,14 @@ impl Takeovers {
     /// Runs forever, but acts only while this node is the leader.
     pub async fn run(self) {
         let mut changes = self.monitor.subscribe();
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut in_progress: BTreeSet<NodeId> = BTreeSet::new();
         let mut tasks: JoinSet<NodeId> = JoinSet::new();
         let mut resign_at = None;
         let mut voters_since = VotersSince { voters_at: VotersAt::default(), since: SystemClock.now() };
         loop {
+            let interval = if self.monitor.is_healthy() { IDLE_INTERVAL } else { POLL_INTERVAL };
             tokio::select! {
-                _ = ticker.tick() => {}
+                () = tokio::time::sleep(interval) => {}
                 _ = changes.changed() => {}
                 Some(ended) = tasks.join_next() => match ended {
                     Ok(node) => {

@@ -33,6 +33,9 @@ use crate::steering::{Entitled, Probe, RouteManager, Steering, SteeringError};
 /// Interval for checking the lease. Changes of segment 0 are signalled immediately.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The same for a node with a lease and without segment 0, which has nothing to release when the lease ends.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Retry delay after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -111,6 +114,7 @@ impl AddressTask<'_> {
                 () = tokio::time::sleep(wait) => {}
                 () = self.context.mailboxes.address_moved() => {}
                 () = self.steering.devices_changed() => {}
+                Ok(()) = self.impaired.changed() => {}
             }
         }
     }
@@ -125,7 +129,7 @@ impl AddressTask<'_> {
                 if self.context.gateway.pending().is_none() {
                     observe.clear(HealthCode::Steering);
                 }
-                POLL_INTERVAL
+                if (self.entitled)() && !self.serves_segment_0() { IDLE_INTERVAL } else { POLL_INTERVAL }
             }
             Err(error) => {
                 observe.raise(HealthCode::Steering, error.to_string());

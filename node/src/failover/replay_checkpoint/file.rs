@@ -2,7 +2,7 @@
 //! after which the checkpoints may be older.
 //!
 //! Each line has an SPI and a sequence number, both in hex. Changes are appended, so the last line of an SPI counts,
-//! and zero removes its checkpoint. Once most lines are outdated, the file is written anew and renamed into place.
+//! and zero removes its checkpoint. Once most lines are outdated, the file is rewritten and renamed into place.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;

@@ -11,7 +11,7 @@
 //!
 //! Packets received between the last checkpoint and the crash could be accepted again. With very many active Child SAs
 //! a round takes longer, and rounds are spaced out, up to `PAUSE_MAX`. The cost is measured in CPU time, so other load
-//! on the machine does not space them out further.
+//! on the machine does not space them out further. Without traffic, only the broadcasts run.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use ipsec::types::{ChildSpi, EspSeq};
 use raft::Cluster;
 
 use super::ReplayCheckpoints;
-use super::schedule::{Placement, Recipient, Schedule};
+use super::schedule::{BROADCAST_INTERVAL, Placement, Recipient, Schedule};
 use crate::cluster::mesh::{Frame, Kind, Mesh};
 use crate::datapath::{DatapathHandle, WeakDatapathHandle, WorkerCommand};
 use crate::failover::monitor::PeerMonitor;
@@ -55,6 +55,7 @@ pub async fn send(
     let (mut schedule, mut changed) = (Schedule::new(me, Instant::now()), peer_monitor.subscribe());
     let (mut placed, mut cleaned) = (Weak::new(), Instant::now());
     loop {
+        let mut applied = cluster.applied();
         // A round never awaits, so it runs on one thread and its CPU time can be measured.
         let (started, now, state) = (thread_time(), Instant::now(), cluster.state());
         let others = state.members().iter().filter(|member| member.id != me).map(|member| {
@@ -73,7 +74,9 @@ pub async fn send(
             }
         }
         checkpoints.collect(&worker);
-        for (node, checkpoints) in schedule.round(&checkpoints, now) {
+        let outbox = schedule.round(&checkpoints, now);
+        let is_idle = outbox.is_empty() && !schedule.has_queued();
+        for (node, checkpoints) in outbox {
             for part in checkpoints.chunks(CHECKPOINTS_MAX) {
                 // If the peer is unreachable, the drop is counted and the checkpoints are resent when it reconnects.
                 mesh.send(node, Kind::Checkpoints, &encode(part));
@@ -85,8 +88,20 @@ pub async fn send(
         }
         drop(state);
         let spent = thread_time().saturating_sub(started);
+        let next_round = async {
+            let pause = tokio::time::sleep((spent * PAUSE_FACTOR).clamp(STANDBY_INTERVAL, PAUSE_MAX));
+            if is_idle {
+                tokio::select! {
+                    () = tokio::time::sleep(BROADCAST_INTERVAL) => {}
+                    () = worker.edge_advanced() => {}
+                    // A placement may have changed.
+                    _ = applied.recv() => {}
+                }
+            }
+            pause.await;
+        };
         tokio::select! {
-            () = tokio::time::sleep((spent * PAUSE_FACTOR).clamp(STANDBY_INTERVAL, PAUSE_MAX)) => {}
+            () = next_round => {}
             // A peer may have reconnected.
             Ok(()) = changed.changed() => {}
         }

@@ -19,7 +19,7 @@ use super::ReplayCheckpoints;
 use super::table::Reader;
 
 /// Interval at which changes are sent to the nodes other than the standby.
-const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum interval at which an unchanged checkpoint is resent.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,6 +132,11 @@ impl Schedule {
             }
         }
         outbox
+    }
+
+    /// Returns whether whole segments are waiting for later rounds.
+    pub fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
     }
 
     fn take_queued(&mut self, checkpoints: &ReplayCheckpoints, outbox: &mut Outbox) {
