@@ -14,7 +14,7 @@ use crypto::Secret;
 use crypto::hash::sha256;
 use crypto::rng::{OsRng, Rng};
 
-use crate::state::{TokenId, TokenProof, TokenUse};
+use crate::state::{TokenId, TokenProof};
 
 const PREFIX: &str = "pt";
 const VERSION: &str = "1";
@@ -55,10 +55,6 @@ impl JoinToken {
     /// Returns the hash of the secret, which the cluster stores and compares.
     pub fn proof(&self) -> TokenProof {
         proof(&self.secret)
-    }
-
-    pub fn one_use(&self) -> TokenUse {
-        TokenUse { id: self.id, proof: self.proof() }
     }
 
     /// Returns the full text, including the secret. Show it only to the user who requested the token.

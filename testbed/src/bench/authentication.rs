@@ -12,7 +12,7 @@ use crypto::mschapv2::PasswordHash;
 use ipsec::client::{Certificates, User};
 use node::io::clock::{Clock, SystemClock};
 
-use super::measure::{CpuUsage, measure_all};
+use super::measure::{CpuUsage, measure_setups};
 use super::options::Options;
 use super::setup::gateway;
 use super::table::{Cell, Table, quantile, sorted};
@@ -236,15 +236,8 @@ impl Contender {
         concurrency: usize,
     ) -> Result<(ConnectStats, CpuUsage)> {
         let (pids, clients) = (self.pids()?, clients.clone());
-        self.client().within(move || -> Result<(ConnectStats, CpuUsage)> {
-            let mut pool = ClientPool::with_credentials(clients)?;
-            let mut connected = None;
-            let usage = measure_all(&pids, || {
-                connected = Some(pool.connect(count, concurrency)?);
-                Ok(0)
-            })?;
-            pool.disconnect()?;
-            Ok((connected.context("nothing was measured")?, usage))
+        self.client().within(move || {
+            measure_setups(&pids, ClientPool::with_credentials(clients)?, count, concurrency)
         })?
     }
 }

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
+use crate::net::client::{ClientPool, ConnectStats};
 use crate::support::outcome::{Context, Result};
 
 /// The unit of times in /proc (USER_HZ), the same on all machines.
@@ -61,6 +62,22 @@ pub fn measure_all(pids: &[u32], run: impl FnOnce() -> Result<u64>) -> Result<Cp
     let bytes = run()?;
     let after = Reading::take(pids)?;
     Ok(after.since(&before, bytes))
+}
+
+/// Measures `count` tunnel set-ups, `concurrency` at a time, and then closes the tunnels.
+pub(super) fn measure_setups(
+    pids: &[u32],
+    mut pool: ClientPool,
+    count: usize,
+    concurrency: usize,
+) -> Result<(ConnectStats, CpuUsage)> {
+    let mut connected = None;
+    let usage = measure_all(pids, || {
+        connected = Some(pool.connect(count, concurrency)?);
+        Ok(0)
+    })?;
+    pool.disconnect()?;
+    Ok((connected.context("nothing was measured")?, usage))
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,7 @@
 //! Measures tunnels per second, commit latency, and what ESP traffic writes to the log (only sequence number blocks).
 
 use super::iperf::Iperf;
-use super::measure::measure_all;
+use super::measure::measure_setups;
 use super::nodes;
 use super::options::Options;
 use super::setup::gateway;
@@ -52,16 +52,10 @@ fn setups(sites: &[Site], options: &Options) -> Result<Table> {
     for _ in 0..rounds {
         for (site, samples) in sites.iter().zip(&mut samples) {
             let pids = nodes::pids(&site.cluster)?;
-            let (connected, usage) = site.cluster.client.within(move || -> Result<_> {
-                let mut pool = ClientPool::open()?;
-                let mut connected = None;
-                let usage = measure_all(&pids, || {
-                    connected = Some(pool.connect(count, concurrency)?);
-                    Ok(0)
-                })?;
-                pool.disconnect()?;
-                Ok((connected.context("nothing was measured")?, usage))
-            })??;
+            let (connected, usage) = site
+                .cluster
+                .client
+                .within(move || measure_setups(&pids, ClientPool::open()?, count, concurrency))??;
             let took_ms = sorted(&connected.took_ms);
             samples[0].push(count as f64 / connected.elapsed.as_secs_f64());
             samples[1].extend(quantile(&took_ms, 0.5));

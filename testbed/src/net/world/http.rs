@@ -176,10 +176,6 @@ pub fn upload(namespace: &Netns, job: Job) -> Result<Transfer> {
     namespace.within(move || put(job))?
 }
 
-pub fn upload_in_background(namespace: &Netns, job: Job) -> Result<JoinHandle<Result<Result<Transfer>>>> {
-    namespace.spawn(move || put(job))
-}
-
 /// Waits for a background transfer.
 pub fn finish(transfer: JoinHandle<Result<Result<Transfer>>>) -> Result<Transfer> {
     transfer.join().map_err(|_| "the transfer panicked")??
