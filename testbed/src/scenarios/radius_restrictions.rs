@@ -16,7 +16,7 @@ use crate::fixtures::single_node::{ALICE, Connected, Gateway};
 use crate::net::charon::{Charon, Connection};
 use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::monitor::Monitor;
-use crate::net::world::pontoon::{Build, Pontoon, released_program};
+use crate::net::world::pontoon::{Build, Pontoon};
 use crate::net::world::radius::FreeRadius;
 use crate::net::world::{SERVER, TestEnv, eventually};
 use crate::support::ca::{Ca, Key};
@@ -135,10 +135,11 @@ fn upgrade(env: &TestEnv) -> Result {
 }
 
 fn beside_release(env: &TestEnv) -> Result {
-    released_program()?;
+    crate::support::released::program()?;
     let root = Ca::root("test");
     let gateway = gateway(env, &root)?;
-    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &settings())?;
+    let spec = ClusterSpec { build: Build::Released, ..ClusterSpec::relaxed() };
+    let mut bridge = ClusterFixture::loaded(env, spec, &gateway, &settings())?;
     let _server = FreeRadius::start(
         &bridge.cluster.server,
         &env.path("freeradius"),
@@ -149,14 +150,14 @@ fn beside_release(env: &TestEnv) -> Result {
     bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
     let edges: Vec<Edge> = bridge.cluster.edges().collect();
     let (current, released) = (edges[0], edges[2]);
-    let install = |bridge: &mut ClusterFixture, build: Build| {
-        bridge.cluster.stop(released)?;
-        bridge.cluster.install(released, build);
-        bridge.cluster.restart(released)?;
+    let upgrade = |bridge: &mut ClusterFixture, edge: Edge| {
+        bridge.cluster.stop(edge)?;
+        bridge.cluster.install(edge, Build::Current);
+        bridge.cluster.restart(edge)?;
         bridge.cluster.wait_ready()?;
         bridge.cluster.wait_settled()
     };
-    install(&mut bridge, Build::Released)?;
+    edges[..2].iter().try_for_each(|edge| upgrade(&mut bridge, *edge))?;
 
     let ignoring = format!("{}ignore_attributes = [\"Filter-Id\"]\n", gateway.toml());
     eventually(Duration::from_secs(30), || {
@@ -173,7 +174,7 @@ fn beside_release(env: &TestEnv) -> Result {
     );
     ensure!(!old.log().contains("not understood"), "the released program cannot read the new revision");
 
-    install(&mut bridge, Build::Current)?;
+    upgrade(&mut bridge, released)?;
     ensure!(bridge.client.initiate(ALICE).is_err(), "the user was admitted despite Filter-Id");
     bridge.cluster.node(current).apply(&ignoring)?;
     bridge.client.initiate(ALICE)?;

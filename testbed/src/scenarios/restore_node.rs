@@ -12,7 +12,7 @@ use crate::fixtures::single_node::Gateway;
 use crate::net::world::capture::SnapLen;
 use crate::net::world::cluster::restore::Backup;
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
-use crate::net::world::pontoon::{Build, released_program};
+use crate::net::world::pontoon::Build;
 use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
@@ -122,7 +122,7 @@ fn diverged(env: &TestEnv) -> Result {
 }
 
 fn beside_release(env: &TestEnv) -> Result {
-    released_program()?;
+    crate::support::released::program()?;
     let mut bridge =
         ClusterFixture::connected(env, ClusterSpec { build: Build::Released, ..ClusterSpec::relaxed() })?;
     let proof = InvariantCheck::start(&bridge, SnapLen::Headers)?;

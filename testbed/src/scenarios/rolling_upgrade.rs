@@ -2,7 +2,7 @@
 //! and upgraded again. No packet is lost, and new features start only on the administrator's command.
 //!
 //! The next version is this code built with the `next-version` feature and activated at run time. It supports one
-//! additional command.
+//! additional command. The upgrade from the last release runs that release's own program.
 
 use std::time::Duration;
 
@@ -12,19 +12,29 @@ use super::Scenario;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
 use super::steps::{edges, expect_exit, restart_and_rebalance};
 use crate::ensure;
-use crate::net::world::cluster::{Cluster, Edge};
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::Gateway;
+use crate::fixtures::tunnels::Tunnels;
+use crate::net::charon::Settings;
+use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
 use crate::net::world::pontoon::Build;
 use crate::net::world::probe::EchoProbe;
 use crate::net::world::{TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
+use crate::support::released;
 
-const NAME: &str = "g3-upgrade";
-
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: NAME,
-    description: "three nodes upgraded one by one under load, one also downgraded: 0 lost, 0 duplicated",
-    run: upgrade,
-}];
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "g3-upgrade",
+        description: "three nodes upgraded one by one under load, one also downgraded: 0 lost, 0 duplicated",
+        run: upgrade,
+    },
+    Scenario {
+        name: "g3-upgrade-from-release",
+        description: "a cluster of the last release is upgraded node by node under load: 0 lost, 0 duplicated",
+        run: upgrade_from_release,
+    },
+];
 
 const CURRENT: u64 = LATEST_VERSION as u64;
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -63,6 +73,26 @@ fn upgrade(env: &TestEnv) -> Result {
         check_old_build_refused(cluster, third, new_node)?;
         cluster.wait_balanced()?;
         wait_all_alive(probes)
+    })
+}
+
+fn upgrade_from_release(env: &TestEnv) -> Result {
+    released::program()?;
+    let spec = ClusterSpec { build: Build::Released, ..ClusterSpec::relaxed() };
+    let mut bridge = ClusterFixture::loaded(env, spec, &Gateway::default(), &Settings::default())?;
+    let tunnels = Tunnels::connect(&bridge.client, 8)?;
+    run_under_load(env, &mut bridge, &tunnels, |cluster, probes| {
+        let [first, second, third] = edges(cluster)?;
+        for edge in [third, first] {
+            replace_build(cluster, probes, edge, Build::Current)?;
+        }
+        expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+        replace_build(cluster, probes, second, Build::Current)?;
+        ensure!(version(cluster)? == 1, "the new version was activated without `upgrade`");
+        cluster.node(second).cli_ok(&["upgrade"])?;
+        ensure!(version(cluster)? == CURRENT, "the new version is not active");
+        // The node reads a log that both releases wrote.
+        replace_build(cluster, probes, first, Build::Current)
     })
 }
 

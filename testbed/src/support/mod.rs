@@ -6,6 +6,7 @@ pub mod exec;
 pub mod keys;
 pub mod outcome;
 pub mod parallel;
+pub mod released;
 #[path = "../../../raft/tests/common/standalone.rs"]
 pub mod standalone;
 

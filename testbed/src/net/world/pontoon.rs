@@ -69,7 +69,7 @@ pub enum Build {
     Next,
     /// The current build, with tiny blocks and snapshots (`ipsec::tiny`).
     Tiny,
-    /// The last release: see `released_program`.
+    /// The last release: see `support::released`.
     Released,
 }
 
@@ -125,7 +125,8 @@ impl Pontoon {
     }
 
     fn run(&mut self) -> Result {
-        let program = if self.build == Build::Released { released_program()? } else { program()? };
+        let program =
+            if self.build == Build::Released { crate::support::released::program()? } else { program()? };
         let mut command = self.inside(&program);
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
         let filter = if MEASURED.get().is_some() { "info" } else { LOG_FILTER };
@@ -425,12 +426,6 @@ pub fn program() -> Result<PathBuf> {
     let candidates = [folder.join("pontoon"), folder.join("../pontoon")];
     let found = candidates.into_iter().find(|path| path.is_file());
     found.context("the program `pontoon` is not built; cargo netns, or chaos, builds it")
-}
-
-/// Returns the `pontoon` of the last release, named by `PONTOON_RELEASED`. Skips the scenario if that is unset.
-pub fn released_program() -> Result<PathBuf> {
-    let missing = || Stop::Skipped("PONTOON_RELEASED does not name the program of the last release".into());
-    std::env::var_os("PONTOON_RELEASED").map(PathBuf::from).ok_or_else(missing)
 }
 
 /// Returns whether the namespace still has pontoon's TUN device.

@@ -25,7 +25,7 @@ use crate::net::world::sandbox;
 use crate::scenarios::Scenario;
 use crate::support::cargo::TestProgram;
 use crate::support::outcome::{Context, Result, Stop};
-use crate::support::{cargo, exec, root};
+use crate::support::{cargo, exec, released, root};
 use crate::tools::{compose, lanes, mutants, spec};
 
 /// The command-line options of `cargo verify`.
@@ -68,6 +68,9 @@ pub fn verify(choice: VerifyOptions) -> Result<bool> {
         }
         if let Some(Ok(Err(why))) = newer.map(|newer| newer.join()) {
             println!("   no newer strongSwan: {why}");
+        }
+        if choice.full && !choice.without_scenarios {
+            run.step("last release", released::build);
         }
         run.scenarios("scenarios", &parallel, lanes::CONCURRENCY, None);
         if choice.full {
