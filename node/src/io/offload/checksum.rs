@@ -70,15 +70,16 @@ fn sum_avx2(octets: &[u8]) -> u64 {
 
 #[inline(always)]
 fn sum_portable(octets: &[u8]) -> u64 {
-    // Eight 64-bit lanes, each adding 32-bit words: no carry is lost below 2^32 words.
-    let mut lanes = [0u64; 8];
-    let (chunks, rest) = octets.as_chunks::<32>();
+    // Two 64-bit sums of 32-bit halves: no carry is lost below 2^31 words. A flat loop is vectorised in release
+    // builds and is also quick in the debug build that `cargo demo` runs.
+    let (mut low, mut high) = (0u64, 0u64);
+    let (chunks, rest) = octets.as_chunks::<8>();
     for chunk in chunks {
-        for (lane, word) in lanes.iter_mut().zip(chunk.as_chunks::<4>().0) {
-            *lane += u64::from(u32::from_ne_bytes(*word));
-        }
+        let word = u64::from_ne_bytes(*chunk);
+        low = low.wrapping_add(word & 0xffff_ffff);
+        high = high.wrapping_add(word >> 32);
     }
-    let mut sum: u64 = lanes.iter().sum();
+    let mut sum = low + high;
     let (words, last) = rest.as_chunks::<2>();
     for word in words {
         sum += u64::from(u16::from_ne_bytes(*word));
