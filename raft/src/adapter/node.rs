@@ -258,14 +258,12 @@ impl RaftNode {
 
     /// Resolves when openraft has stopped, with the reason.
     pub async fn fatal(&self) -> String {
-        let mut metrics = self.raft.metrics();
-        loop {
-            if let Err(fatal) = &metrics.borrow_watched().running_state {
-                return fatal.to_string();
-            }
-            if metrics.changed().await.is_err() {
-                return "Raft stopped without an error".into();
-            }
+        // The full metrics change with every heartbeat. This channel is quiet, and closes when the core has stopped.
+        let mut server = self.raft.server_metrics();
+        while server.changed().await.is_ok() {}
+        match &self.raft.metrics().borrow_watched().running_state {
+            Err(fatal) => fatal.to_string(),
+            Ok(()) => "Raft stopped without an error".into(),
         }
     }
 
