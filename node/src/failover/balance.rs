@@ -46,8 +46,8 @@ const GAIN_OF_MOVED: u64 = 6;
 /// Time for which an exchanged segment stays with its owner.
 const COOL_DOWN_MS: u64 = 60_000;
 
-/// Time for which a segment stays where an administrator moved it. It is limited because an aborted planned move also
-/// leaves `Cause::Moved`.
+/// Time for which a segment stays where an administrator moved it. It is limited because older releases also
+/// record an aborted planned move as `Cause::Moved`.
 const PINNED_MS: u64 = 60 * 60 * 1_000;
 
 /// A served segment as an input to balancing.

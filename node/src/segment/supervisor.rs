@@ -397,7 +397,10 @@ impl Supervisor {
                     self.mailboxes.set(segment, None);
                     self.closed.insert(segment, epoch);
                     self.mailboxes.set_leaving(segment, true);
-                    again.spawn(self.reclaim(segment, epoch, Cause::Moved));
+                    // Only an administrator's move pins a segment against balancing.
+                    let is_pinned = state.segment(segment).cause == Cause::Moved;
+                    let cause = if is_pinned { Cause::Moved } else { Cause::Rebalanced };
+                    again.spawn(self.reclaim(segment, epoch, cause));
                 }
                 tokio::spawn(async move {
                     again.join_all().await;

@@ -181,6 +181,8 @@ async fn failure_after_sending_state_ends_epoch() {
     assert!(fixture.move_segment(always(fails)).await.is_err());
     fixture.assert_owned(epoch.next().unwrap()).await;
     assert_eq!(fixture.requests(), ["open", "take", "abandon"]);
+    let cause = fixture.shared.cluster.state().segment(SEGMENT).cause;
+    assert_eq!(cause, Cause::Rebalanced, "the segment is not pinned against balancing");
     // The segment can be moved again.
     fixture.move_segment(always(|_| Ok(()))).await.unwrap();
     assert_eq!(fixture.grant().1, fixture.next);
