@@ -84,6 +84,7 @@ fn frames() -> Vec<Sample> {
         to: 3,
         lane: 1,
         max_cluster_version: 1,
+        addresses: String::new(),
     };
     let bodies = requests.iter().map(Body::from).chain(replies.iter().map(Body::from));
     let frame = |(number, body): (usize, Body)| {
@@ -100,6 +101,7 @@ fn joins() -> Vec<Sample> {
         secret: token.secret.as_bytes().to_vec(),
         name: "edge-2".into(),
         address: "192.0.2.2:7400".into(),
+        addresses: String::new(),
         software: "0.1.0".into(),
         max_version: 1,
         public_key: NodeKey::generate().expect("a key").public().as_bytes().to_vec(),

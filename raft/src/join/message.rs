@@ -72,6 +72,7 @@ mod tests {
             software: "0.1.0".into(),
             max_version: 1,
             public_key: vec![4; 65],
+            addresses: String::new(),
         };
         let bytes = golden::same("join/request.v1.bin", &request.encode_to_vec());
         assert_eq!(Request::decode(bytes.as_slice()), Ok(request));

@@ -96,7 +96,9 @@ impl JoinServer {
     }
 
     async fn admit(&self, request: Request) -> Result<Admitted, Rejection> {
-        let Request { version, token, secret, name, address, software, max_version, public_key } = request;
+        let Request { version, token, secret, name, address, addresses, software, max_version, public_key } =
+            request;
+        let address = if addresses.is_empty() { address } else { addresses };
         let proof = token::proof(&Secret::from(secret));
         if version != VERSION {
             return Err(Rejection::permanent(format!(
@@ -182,6 +184,11 @@ impl JoinServer {
                 }
                 Err(ProposeError::Refused(refusal @ Refusal::SoftwareTooOld { .. })) => {
                     return Err(Rejection(RefusalKind::TooOld, refusal.to_string()));
+                }
+                Err(ProposeError::Refused(refusal @ Refusal::VersionTooLow { .. })) => {
+                    return Err(Rejection::permanent(format!(
+                        "a list in `advertise` {refusal}: run `pontoon upgrade` first, or advertise one address"
+                    )));
                 }
                 Err(ProposeError::Refused(refusal)) => return Err(Rejection::permanent(refusal.to_string())),
                 Err(ProposeError::NotLeader(_)) => {

@@ -97,6 +97,8 @@ impl Command {
         match self {
             #[cfg(feature = "next-version")]
             Command::SweepTokens(_) => super::LATEST_VERSION + 1,
+            Command::AddMember(add) => super::addresses::min_version(&add.member.address),
+            Command::Incarnate { start, .. } => super::addresses::min_version(&start.address),
             _ => 1,
         }
     }

@@ -48,7 +48,7 @@ pub enum Suffrage {
 pub struct Member {
     pub id: NodeId,
     pub name: String,
-    /// The `host:port` at which other nodes reach the member.
+    /// Where other nodes reach the member, in the form of `addresses`.
     pub address: String,
     /// The software version, for display.
     pub software: String,

@@ -17,6 +17,7 @@
 //!
 //! A refused command changes nothing, because it runs on a copy that is then dropped.
 
+pub mod addresses;
 mod blocks;
 mod ca;
 mod codec;

@@ -107,7 +107,7 @@ pub struct Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peer {
     pub name: String,
-    /// Host and TCP port.
+    /// One address for each path, in the form of `state::addresses`.
     pub address: String,
 }
 

@@ -16,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rustls::server::Acceptor;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -32,7 +33,7 @@ use super::wire::NO_REQUEST;
 use super::{BoxFuture, Lane, dial, serve};
 use crate::pki;
 use crate::pki::Subject;
-use crate::state::NodeId;
+use crate::state::{NodeId, addresses};
 
 /// Limits on concurrent handshakes, in total and per host, so that one host cannot lock out the members. Excess
 /// connections are closed. A starting member dials four lanes at once.
@@ -75,9 +76,18 @@ impl fmt::Display for Refusal {
 }
 
 /// Accepts connections until the task is aborted.
-pub async fn listen(shared: Arc<LinksContext>, listener: TcpListener) {
+pub async fn listen(shared: Arc<LinksContext>, listeners: Vec<TcpListener>) {
     let handshakes = Arc::new(Handshakes::default());
     let joins = Arc::new(Semaphore::new(JOINS_MAX));
+    join_all(listeners.iter().map(|listener| accept_all(&shared, listener, &handshakes, &joins))).await;
+}
+
+async fn accept_all(
+    shared: &Arc<LinksContext>,
+    listener: &TcpListener,
+    handshakes: &Arc<Handshakes>,
+    joins: &Arc<Semaphore>,
+) {
     loop {
         let accepted = listener.accept().await.and_then(|(tcp, from)| Ok((raise_stream(tcp)?, from)));
         let (tcp, from) = match accepted {
@@ -145,9 +155,9 @@ struct Inbound {
 impl Inbound {
     async fn receive(self, tcp: TcpStream, handshake: HandshakePermit) {
         match tokio::time::timeout(self.shared.timing.handshake, self.admit(tcp)).await {
-            Ok(Ok(Admitted::Member(stream, node, lane))) => {
+            Ok(Ok(Admitted::Member(stream, node, lane, announced))) => {
                 drop(handshake);
-                serve::serve(&self.shared, stream, node, lane).await;
+                serve::serve(&self.shared, stream, node, lane, announced).await;
             }
             Ok(Ok(Admitted::Joiner(stream))) => {
                 drop(handshake);
@@ -216,7 +226,7 @@ impl Inbound {
             stream.flush().await.map_err(lost)?;
         }
         match outcome {
-            Ok(lane) => Ok(Admitted::Member(stream, subject.node, lane)),
+            Ok(lane) => Ok(Admitted::Member(stream, subject.node, lane, addresses::parse(&hello.addresses))),
             Err(refusal) => {
                 // The refused peer may already have disconnected.
                 let _ = stream.shutdown().await;
@@ -250,6 +260,12 @@ impl Inbound {
             return Err(Refusal::new(LinkRefusal::OtherNode, why));
         }
         self.shared.authorize(peer).map_err(|(reason, why)| Refusal { reason, why })?;
+        // Two processes with one identity, as after a disk was cloned, could each cast its vote.
+        if let Some(address) = self.shared.connected_elsewhere(peer.node, &addresses::parse(&hello.addresses))
+        {
+            let why = format!("node {} still answers at {address}", peer.node);
+            return Err(Refusal::new(LinkRefusal::OtherNode, why));
+        }
         // A peer that is too old would compute a different state, and is about to stop for that reason.
         let current_version =
             self.shared.cluster().and_then(|cluster| Some(cluster.state().cluster()?.version));
@@ -285,7 +301,7 @@ impl Inbound {
 }
 
 enum Admitted {
-    Member(TlsStream<TcpStream>, NodeId, Lane),
+    Member(TlsStream<TcpStream>, NodeId, Lane, Vec<SocketAddr>),
     Joiner(JoinStream),
 }
 

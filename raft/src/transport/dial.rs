@@ -9,12 +9,17 @@
 //! Connections are dialled in advance, so an election never waits for a handshake. The state of the urgent connection
 //! is published in `peers`. When it closes, the other connections to that member are closed too, since the cause
 //! affects them as well, unless they carry a long transfer.
+//!
+//! A member with several addresses is dialled at one after another, without waiting for a silent one to time out.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 use crypto::Secret;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -26,11 +31,12 @@ use tokio_rustls::client::TlsStream;
 use super::Lane;
 use super::frame::{self, GREETING_LEN_MAX};
 use super::message::{Body, Frame, Hello, Welcome};
+use super::paths::PathState;
 use super::peers::LinkState;
 use super::tls::{Lanes, LinksContext, VERSION, tls_reason};
 use super::wire::{NO_REQUEST, Wire};
 use crate::pki;
-use crate::state::{NodeId, supported_version};
+use crate::state::{NodeId, addresses, supported_version};
 
 /// The bounds of the exponential backoff. A process exit is detected by the second attempt at the latest, and a restart
 /// within the longest delay.
@@ -46,6 +52,9 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The TCP keepalive time and interval. A healthy connection is never idle, so this only detects a peer that has
 /// stalled.
 const KEEPALIVE: Duration = Duration::from_secs(5);
+
+/// The reason for leaving a path on which heartbeats get no response.
+const PATH_FAILED: &str = "the path has failed";
 
 /// The reason why a connection attempt failed.
 #[derive(Debug)]
@@ -77,9 +86,20 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
                 if lane == Lane::Urgent {
                     tracing::warn!(node = %lanes.node, peer = %lanes.peer, %why, "link down");
                     shared.peer_table.set(lanes.node, LinkState::Down, Some(&why));
-                    lanes.end_all_but_transfers(&why);
+                    // The other lanes follow their own paths, and may have moved already.
+                    if &*why != PATH_FAILED {
+                        lanes.end_all_but_transfers(&why);
+                    }
                 }
                 wait = if started.elapsed() >= STABLE_AFTER { Duration::ZERO } else { backoff(wait) };
+                if &*why == PATH_FAILED {
+                    // All nodes redial all lanes at once. The handshakes that prevent an election go first.
+                    match lane {
+                        Lane::Urgent => {}
+                        Lane::Append | Lane::Rpc => wait = wait.max(shared.timing.next_path),
+                        Lane::Snapshot => tokio::time::sleep(shared.timing.connect).await,
+                    }
+                }
             }
             Err(error) => {
                 if lane == Lane::Urgent {
@@ -115,38 +135,107 @@ fn report(shared: &LinksContext, lanes: &Lanes, error: &DialError) {
 }
 
 struct Connected {
+    address: SocketAddr,
     wire: Arc<Wire>,
     queue: mpsc::Receiver<Secret>,
     stream: TlsStream<TcpStream>,
 }
 
 async fn run_connection(shared: &LinksContext, lanes: &Lanes, lane: Lane, connected: Connected) -> Arc<str> {
-    let Connected { wire, queue, stream } = connected;
+    let Connected { address, wire, queue, stream } = connected;
     lanes.set(lane, Some(wire.clone()));
     if lane == Lane::Urgent {
-        tracing::info!(node = %lanes.node, peer = %lanes.peer, "link up");
+        tracing::info!(node = %lanes.node, peer = %lanes.peer, %address, "link up");
         shared.peer_table.set(lanes.node, LinkState::Up, None);
         lanes.nudge();
     }
     if lane == Lane::Append {
         shared.notify_reachable(lanes.node);
     }
-    let why = wire.run(stream, queue, shared.timing.liveness(lane)).await;
+    let leave_failed_path = async {
+        // A long transfer may itself delay the heartbeats, and would start again from its first byte.
+        let matters = |state| state == PathState::Down || !wire.is_transferring();
+        shared.paths.failure(lanes.node, address, matters).await;
+        lanes.begin_switch();
+        wire.end(PATH_FAILED);
+        Arc::<str>::from(PATH_FAILED)
+    };
+    let why = tokio::select! {
+        why = wire.run(stream, queue, shared.timing.liveness(lane)) => why,
+        why = leave_failed_path => why,
+    };
     lanes.set(lane, None);
     why
 }
 
+/// Connects on the first path that responds. Handshakes run one at a time, because a member keeps only the latest
+/// connection of each lane.
 async fn connect(shared: &LinksContext, lanes: &Lanes, lane: Lane) -> Result<Connected, DialError> {
-    let tcp = match tokio::time::timeout(shared.timing.connect, TcpStream::connect(&lanes.peer.address)).await
-    {
-        Ok(Ok(tcp)) => tcp,
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(DialError::Refused),
-        Ok(Err(error)) => return Err(DialError::Network(error.to_string())),
-        Err(_) => return Err(DialError::Network("the connection attempt timed out".into())),
+    let mut addresses = addresses::parse(&lanes.peer.address);
+    shared.paths.sort(lanes.node, &mut addresses);
+    let mut untried = addresses.iter().copied();
+    let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
+    loop {
+        attempts.extend(untried.next().map(|address| open(address, shared.timing.connect)));
+        // After a refusal the process is probably restarting, and a silent path must not delay the next attempt.
+        let is_refused = errors.iter().any(|error| matches!(error, DialError::Refused));
+        let more = untried.len() > 0;
+        let (address, opened) = tokio::select! {
+            biased;
+            attempt = attempts.next() => match attempt {
+                Some(attempt) => attempt,
+                None => break,
+            },
+            () = tokio::time::sleep(shared.timing.next_path), if more || is_refused => match more {
+                true => continue,
+                false => break,
+            },
+        };
+        let connected = match opened {
+            Ok(tcp) => tokio::select! {
+                connected = handshake(shared, lanes.node, lane, address, tcp) => connected,
+                () = tokio::time::sleep(shared.timing.handshake) => {
+                    Err(DialError::Network("the handshake timed out".into()))
+                }
+                () = shared.paths.failure(lanes.node, address, |_| true) => {
+                    Err(DialError::Network(PATH_FAILED.into()))
+                }
+            },
+            Err(error) => Err(error),
+        };
+        match connected {
+            Ok(connected) => return Ok(connected),
+            Err(error) => errors.push(error),
+        }
+    }
+    Err(combine(errors, addresses.len()))
+}
+
+async fn open(address: SocketAddr, timeout: Duration) -> (SocketAddr, Result<TcpStream, DialError>) {
+    let opened = match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+        Ok(Ok(tcp)) => Ok(tcp),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(DialError::Refused),
+        Ok(Err(error)) => Err(network(error)),
+        Err(_) => Err(DialError::Network("the connection attempt timed out".into())),
     };
-    match tokio::time::timeout(shared.timing.handshake, handshake(shared, lanes.node, lane, tcp)).await {
-        Ok(connected) => connected,
-        Err(_) => Err(DialError::Network("the handshake timed out".into())),
+    (address, opened)
+}
+
+/// Returns the error of a dial from those on its `paths`. It is `Refused` only if every path refused, because a takeover
+/// then skips the wait for the lease, and a process that runs may be renewing its lease on any other path.
+fn combine(errors: Vec<DialError>, paths: usize) -> DialError {
+    let all_ended = errors.len() == paths;
+    let significance = |error: &DialError| match error {
+        DialError::Refused => 0,
+        DialError::Network(_) => 1,
+        DialError::Rejected(_) => 2,
+    };
+    match errors.into_iter().max_by_key(significance) {
+        Some(DialError::Refused) if !all_ended => {
+            DialError::Network("connection refused on one path, and no response on another".into())
+        }
+        Some(error) => error,
+        None => DialError::Network("the member has no usable address".into()),
     }
 }
 
@@ -154,6 +243,7 @@ async fn handshake(
     shared: &LinksContext,
     node: NodeId,
     lane: Lane,
+    address: SocketAddr,
     tcp: TcpStream,
 ) -> Result<Connected, DialError> {
     configure_socket(&tcp, shared.timing.bulk.dead_after).map_err(network)?;
@@ -171,6 +261,7 @@ async fn handshake(
         to: node.0,
         lane: lane.number(),
         max_cluster_version: supported_version(),
+        addresses: shared.announced.get().cloned().unwrap_or_default(),
     };
     let hello = frame::encode(Frame::new(NO_REQUEST, Body::Hello(hello)), GREETING_LEN_MAX)
         .ok_or_else(|| DialError::Network("the Hello message is too long".into()))?;
@@ -190,7 +281,7 @@ async fn handshake(
         shared.sessions.set_outbound(node, session);
     }
     let (wire, queue) = Wire::new(lane, shared.timing.burst);
-    Ok(Connected { wire, queue, stream })
+    Ok(Connected { address, wire, queue, stream })
 }
 
 /// Sets the socket options. Used for both inbound and outbound connections.
@@ -209,5 +300,25 @@ fn tls_error(error: io::Error) -> DialError {
     match tls_reason(&error) {
         Some(why) => DialError::Rejected(why),
         None => network(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dial_is_refused_only_if_every_path_refuses() {
+        let network = || DialError::Network("no route".into());
+        for (errors, paths, expected) in [
+            (vec![DialError::Refused], 1, "connection refused"),
+            (vec![DialError::Refused, DialError::Refused], 2, "connection refused"),
+            (vec![DialError::Refused], 2, "connection refused on one path, and no response on another"),
+            (vec![network(), DialError::Refused], 2, "no route"),
+            (vec![DialError::Rejected("removed".into()), network()], 2, "removed"),
+            (vec![], 0, "the member has no usable address"),
+        ] {
+            assert_eq!(combine(errors, paths).to_string(), expected);
+        }
     }
 }

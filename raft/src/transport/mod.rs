@@ -8,6 +8,7 @@
 //!     accept    admits inbound connections      serve     responses on inbound connections
 //!     snapshot  snapshot streaming              frame, message    the wire format
 //!     activity  when a connection last delivered bytes
+//!     listener  one socket per address          paths     which addresses of a member respond
 //!     counters  refusals by reason              descriptor    lets peers detect a process exit quickly
 //!   peers     reachability of each member, as a watched table
 //!   session   keys for datagrams, exported from the TLS sessions
@@ -22,7 +23,9 @@ mod counters;
 mod descriptor;
 mod dial;
 mod frame;
+mod listener;
 pub(crate) mod message;
+mod paths;
 mod peers;
 mod serve;
 mod session;
@@ -35,6 +38,7 @@ mod wire;
 pub use accept::{JoinHandler, JoinStream};
 pub use counters::{LinkCounters, LinkRefusal};
 pub(crate) use frame::APPEND_LEN_MAX;
+pub use paths::PathState;
 pub use peers::{LinkState, PeerLink, Peers};
 pub use session::Session;
 pub use tls::{ALPN_JOIN, PeerRpcHandler, TlsLinks};

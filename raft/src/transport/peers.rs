@@ -6,8 +6,8 @@
 //!     └──── ECONNREFUSED ────> Refused ──── anything else ────────────────^
 //! ```
 //!
-//! `Refused` means that the host responds but no process listens on the port. After `Up`, this strongly suggests that
-//! the process has exited, but it is not proof, because a firewall can produce the same response.
+//! `Refused` means that the host responds at all its addresses but no process listens on the port. After `Up`, this
+//! strongly suggests that the process has exited, but it is not proof, because a firewall can produce the same response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::state::NodeId;
 pub enum LinkState {
     Up,
     Down,
-    /// Down, and the last attempt to connect was refused by the host.
+    /// Down, and the last attempt to connect was refused on every path.
     Refused,
 }
 

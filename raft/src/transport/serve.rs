@@ -3,6 +3,7 @@
 //! A member is assumed to be honest but possibly faulty: frame sizes and in-flight requests are bounded, and a
 //! malformed message is counted and closes the connection.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,9 +29,16 @@ const IN_FLIGHT_MAX: usize = 256;
 /// Responses queued for writing.
 const RESPONSES_MAX: usize = 256;
 
-/// Serves requests until the connection closes.
-pub async fn serve(shared: &Arc<LinksContext>, stream: TlsStream<TcpStream>, node: NodeId, lane: Lane) {
-    let Some(ended) = shared.register_inbound(node, lane) else { return };
+/// Serves requests until the connection closes. `announced` holds the addresses from the member's `Hello`.
+pub async fn serve(
+    shared: &Arc<LinksContext>,
+    stream: TlsStream<TcpStream>,
+    node: NodeId,
+    lane: Lane,
+    announced: Vec<SocketAddr>,
+) {
+    let Some(ended) = shared.register_inbound(node, lane, announced) else { return };
+    shared.follow_announcement(node);
     let (read, mut write) = tokio::io::split(stream);
     let (responses, mut queue) = mpsc::channel(RESPONSES_MAX);
     let keepalives = keep_alive(responses.clone(), lane, shared.timing.bulk.ping_interval);
@@ -48,6 +56,7 @@ pub async fn serve(shared: &Arc<LinksContext>, stream: TlsStream<TcpStream>, nod
         why = wire::write_all(&mut write, &mut queue) => CloseReason::Io(why),
         _ = ended => CloseReason::Io("replaced".into()),
     };
+    shared.follow_announcement(node);
     match error {
         CloseReason::Protocol(why) => shared.refuse_member(LinkRefusal::Frame, node, &why),
         CloseReason::Io(why) => tracing::debug!(%node, ?lane, %why, "inbound connection closed"),

@@ -8,6 +8,10 @@
 //!
 //! Each node dials every other node on four lanes, so each pair has eight connections. A node sends requests on the
 //! connections that it dialled and responds on those that it accepted. All are established in advance.
+//!
+//! A member is dialled at the addresses that it announces in its `Hello` for as long as that connection lasts, and
+//! otherwise at those in the membership. A node with new addresses can thus be reached, and can vote, before the log
+//! records them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -21,18 +25,20 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::counters::{LinkCounters, LinkRefusal};
-use super::descriptor::raise_listener;
 use super::message::Body;
+use super::paths::{PathState, PathTable};
 use super::peers::{LinkState, PeerTable, Peers};
 use super::session::{KEY_LEN, Session, Sessions};
 use super::wire::{Liveness, Wire};
 use super::{
     Attachment, BoxFuture, Handler, JoinHandler, Lane, Link, LinkError, Links, MemberMap, accept, dial,
+    listener,
 };
 use crate::pki::{Credentials, PkiError, Subject};
-use crate::state::NodeId;
+use crate::state::{NodeId, addresses};
 use crate::store::Peer;
 use crate::timing::Timing;
 
@@ -59,6 +65,8 @@ pub struct TlsLinks {
 #[derive(Clone, Copy, Debug)]
 pub struct LinkTiming {
     pub connect: Duration,
+    /// The time after which a connection attempt is joined by one on the next path.
+    pub next_path: Duration,
     pub handshake: Duration,
     /// For the urgent lane, whose closure signals that a member is gone.
     pub urgent: Liveness,
@@ -74,6 +82,7 @@ impl LinkTiming {
     fn new(timing: &Timing) -> LinkTiming {
         LinkTiming {
             connect: 2 * timing.election_max,
+            next_path: timing.heartbeat,
             handshake: 8 * timing.election_max,
             urgent: Liveness { ping_interval: 4 * timing.heartbeat, dead_after: 4 * timing.election_max },
             bulk: Liveness { ping_interval: timing.proposal / 5, dead_after: timing.proposal },
@@ -101,15 +110,26 @@ struct MemberState {
     identity: Option<(Subject, Arc<TlsConfigs>)>,
     attachment: Option<Attachment>,
     peers: BTreeMap<NodeId, Dialled>,
-    /// Dropping a sender closes the corresponding inbound connection.
-    accepted: HashMap<(NodeId, Lane), oneshot::Sender<()>>,
+    accepted: HashMap<(NodeId, Lane), Accepted>,
     listening: Option<Task>,
     following: Option<Task>,
 }
 
+/// An inbound connection.
+struct Accepted {
+    /// Dropping it closes the connection.
+    end: oneshot::Sender<()>,
+    /// The addresses that the member announced, if any.
+    addresses: Vec<SocketAddr>,
+}
+
 /// The state shared by all tasks of the links.
 pub struct LinksContext {
-    advertise: SocketAddr,
+    /// Never empty.
+    listening: Vec<SocketAddr>,
+    /// The addresses that this node announces.
+    pub announced: OnceLock<String>,
+    pub paths: PathTable,
     pub timing: LinkTiming,
     pub peer_table: PeerTable,
     pub sessions: Sessions,
@@ -125,6 +145,9 @@ pub struct Lanes {
     pub peer: Peer,
     wires: [Mutex<Option<Arc<Wire>>>; Lane::ALL.len()],
     nudges: [Notify; Lane::ALL.len()],
+    /// When a connection last left a failed path.
+    switched_at: Mutex<Option<Instant>>,
+    connected: Notify,
 }
 
 /// The lanes to one member, and the tasks that maintain them until this value is dropped.
@@ -136,9 +159,21 @@ struct Dialled {
 impl TlsLinks {
     /// Listens on `advertise`. All connections are refused until this node is a member.
     pub async fn bind(advertise: SocketAddr, timing: &Timing) -> io::Result<TlsLinks> {
-        let listener = raise_listener(TcpListener::bind(advertise).await?)?;
+        TlsLinks::bind_all(advertise, &[], timing).await.map_err(|(_, error)| error)
+    }
+
+    /// Like `bind`, with the addresses of `further` paths. An error names the address that failed.
+    pub async fn bind_all(
+        first: SocketAddr,
+        further: &[SocketAddr],
+        timing: &Timing,
+    ) -> Result<TlsLinks, (SocketAddr, io::Error)> {
+        let listeners = listener::open_all(&[&[first], further].concat())?;
+        let listening: io::Result<_> = listeners.iter().map(TcpListener::local_addr).collect();
         let shared = Arc::new(LinksContext {
-            advertise: listener.local_addr()?,
+            listening: listening.map_err(|error| (first, error))?,
+            announced: OnceLock::new(),
+            paths: PathTable::default(),
             timing: LinkTiming::new(timing),
             peer_table: PeerTable::default(),
             sessions: Sessions::default(),
@@ -147,14 +182,24 @@ impl TlsLinks {
             on_join: OnceLock::new(),
             member_state: Mutex::default(),
         });
-        let listening = Task::spawn(accept::listen(shared.clone(), listener));
+        let listening = Task::spawn(accept::listen(shared.clone(), listeners));
         shared.member_state().listening = Some(listening);
         Ok(TlsLinks { shared })
     }
 
-    /// Returns the listening address.
+    /// Returns the first listening address.
     pub fn address(&self) -> SocketAddr {
-        self.shared.advertise
+        self.shared.listening[0]
+    }
+
+    /// Makes this node tell each member that it dials where it listens. Call it before the node becomes a member.
+    pub fn announce(&self) {
+        self.shared.announced.get_or_init(|| addresses::join(&self.shared.listening));
+    }
+
+    /// Sets the state of all paths to `node`. Connections on a path that has failed move to another.
+    pub fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
+        self.shared.paths.set(node, paths);
     }
 
     /// Returns the reachability of the members, updated as soon as a connection is made or lost.
@@ -175,9 +220,12 @@ impl TlsLinks {
     /// Sends an RPC to `node`. After `Unreachable`, nothing was sent; after any other error, the request may have
     /// arrived.
     pub async fn rpc(&self, node: NodeId, payload: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, LinkError> {
-        let wire = self.shared.wire(node, Lane::Rpc);
-        let wire = wire.ok_or_else(|| LinkError::Unreachable(format!("no link to node {node}")))?;
-        match wire.request(Body::RpcRequest(payload), timeout).await? {
+        let started = Instant::now();
+        let unreachable = || LinkError::Unreachable(format!("no link to node {node}"));
+        let lanes = self.shared.lanes(node).ok_or_else(unreachable)?;
+        let wire = lanes.wire_after_switch(Lane::Rpc, self.shared.timing.connect.min(timeout)).await;
+        let (wire, left) = (wire.ok_or_else(unreachable)?, timeout.saturating_sub(started.elapsed()));
+        match wire.request(Body::RpcRequest(payload), left).await? {
             Body::RpcResponse(payload) => Ok(payload),
             _ => Err(LinkError::Failed("the response does not match the request".into())),
         }
@@ -256,9 +304,9 @@ async fn follow_membership(shared: Arc<LinksContext>, mut membership: watch::Rec
 async fn listen_again(shared: Arc<LinksContext>) {
     const RETRY: Duration = Duration::from_secs(1);
     loop {
-        match TcpListener::bind(shared.advertise).await.and_then(raise_listener) {
-            Ok(listener) => return accept::listen(shared, listener).await,
-            Err(error) => tracing::error!(address = %shared.advertise, %error, "cannot listen"),
+        match listener::open_all(&shared.listening) {
+            Ok(listeners) => return accept::listen(shared, listeners).await,
+            Err((address, error)) => tracing::error!(%address, %error, "cannot listen"),
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -284,22 +332,55 @@ impl LinksContext {
             tracing::info!(%node, "member removed; closing its links");
             self.peer_table.remove(node);
             self.sessions.forget(node);
+            self.paths.set(node, &[]);
         }
         for (&node, peer) in membership.iter().filter(|(node, _)| stays(node)) {
-            let known = member_state.peers.get(&node).map(|dialled| &dialled.lanes.peer);
-            if known != Some(peer) {
-                self.peer_table.add(node, &peer.address);
-                if known.is_some() {
-                    self.peer_table.set(node, LinkState::Down, Some("the address has changed"));
-                }
-                member_state.peers.insert(node, Dialled::new(self, node, peer));
-            }
+            self.dial(&mut member_state, node, peer);
         }
     }
 
+    /// Dials `node` at its announced addresses, or else at the `recorded` ones, unless it is already dialled there.
+    fn dial(self: &Arc<Self>, member_state: &mut MemberState, node: NodeId, recorded: &Peer) {
+        let inbound = member_state.accepted.get(&(node, Lane::Urgent));
+        let announcing = inbound.filter(|inbound| !inbound.end.is_closed() && !inbound.addresses.is_empty());
+        let address =
+            announcing.map_or_else(|| recorded.address.clone(), |it| addresses::join(&it.addresses));
+        let peer = Peer { name: recorded.name.clone(), address };
+        let known = member_state.peers.get(&node).map(|dialled| &dialled.lanes.peer);
+        if known == Some(&peer) {
+            return;
+        }
+        self.peer_table.add(node, &peer.address);
+        if let Some(known) = known {
+            tracing::info!(%node, from = known.address, to = peer.address, "a member's address has changed");
+            self.peer_table.set(node, LinkState::Down, Some("the address has changed"));
+        }
+        member_state.peers.insert(node, Dialled::new(self, node, &peer));
+    }
+
+    /// Follows the announcement of a dialled member, after its inbound connection has opened or closed.
+    pub fn follow_announcement(self: &Arc<Self>, node: NodeId) {
+        let mut member_state = self.member_state();
+        let attachment = member_state.attachment.as_ref();
+        let recorded = attachment.and_then(|attachment| attachment.membership.borrow().get(&node).cloned());
+        if let Some(recorded) = recorded.filter(|_| member_state.peers.contains_key(&node)) {
+            self.dial(&mut member_state, node, &recorded);
+        }
+    }
+
+    /// Returns the addresses at which `node` is connected now, if `announced` has none of them.
+    pub fn connected_elsewhere(&self, node: NodeId, announced: &[SocketAddr]) -> Option<String> {
+        let lanes = self.lanes(node).filter(|lanes| lanes.open_wire(Lane::Urgent).is_some())?;
+        let overlaps = addresses::parse(&lanes.peer.address).iter().any(|known| announced.contains(known));
+        (!announced.is_empty() && !overlaps).then(|| lanes.peer.address.clone())
+    }
+
+    fn lanes(&self, node: NodeId) -> Option<Arc<Lanes>> {
+        self.member_state().peers.get(&node).map(|dialled| dialled.lanes.clone())
+    }
+
     pub fn wire(&self, node: NodeId, lane: Lane) -> Option<Arc<Wire>> {
-        let lanes = self.member_state().peers.get(&node).map(|dialled| dialled.lanes.clone())?;
-        lanes.wire(lane).filter(|wire| wire.is_open())
+        self.lanes(node)?.open_wire(lane)
     }
 
     /// Returns this node's subject and TLS configurations. Returns `None` while the log is still being opened, because
@@ -341,11 +422,16 @@ impl LinksContext {
 
     /// Registers an inbound connection and closes the previous one on that lane. The receiver resolves when this one
     /// must close.
-    pub fn register_inbound(&self, node: NodeId, lane: Lane) -> Option<oneshot::Receiver<()>> {
+    pub fn register_inbound(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        addresses: Vec<SocketAddr>,
+    ) -> Option<oneshot::Receiver<()>> {
         let (end, ended) = oneshot::channel();
         let mut member_state = self.member_state();
         member_state.attachment.as_ref()?;
-        member_state.accepted.insert((node, lane), end);
+        member_state.accepted.insert((node, lane), Accepted { end, addresses });
         if let Some(dialled) = member_state.peers.get(&node) {
             dialled.lanes.nudge();
         }
@@ -388,7 +474,14 @@ impl LinksContext {
 
 impl Dialled {
     fn new(shared: &Arc<LinksContext>, node: NodeId, peer: &Peer) -> Dialled {
-        let lanes = Lanes { node, peer: peer.clone(), wires: Default::default(), nudges: Default::default() };
+        let lanes = Lanes {
+            node,
+            peer: peer.clone(),
+            wires: Default::default(),
+            nudges: Default::default(),
+            switched_at: Mutex::default(),
+            connected: Notify::new(),
+        };
         let lanes = Arc::new(lanes);
         let _tasks = Lane::ALL.map(|lane| Task::spawn(dial::maintain(shared.clone(), lanes.clone(), lane)));
         Dialled { lanes, _tasks }
@@ -402,6 +495,28 @@ impl Lanes {
 
     pub fn set(&self, lane: Lane, wire: Option<Arc<Wire>>) {
         *self.slot(lane) = wire;
+        self.connected.notify_waiters();
+    }
+
+    fn open_wire(&self, lane: Lane) -> Option<Arc<Wire>> {
+        self.wire(lane).filter(|wire| wire.is_open())
+    }
+
+    /// Records that a connection is about to leave a failed path.
+    pub fn begin_switch(&self) {
+        *self.switched_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// Returns the open connection of `lane`. Waits for it until `limit` after the start of a switch to another path.
+    async fn wire_after_switch(&self, lane: Lane, limit: Duration) -> Option<Arc<Wire>> {
+        loop {
+            let connected = self.connected.notified();
+            if let Some(wire) = self.open_wire(lane) {
+                return Some(wire);
+            }
+            let switched_at = *self.switched_at.lock().unwrap_or_else(PoisonError::into_inner);
+            tokio::time::timeout_at(switched_at? + limit, connected).await.ok()?;
+        }
     }
 
     /// Ends all connections except those with a long transfer in progress. The transfer itself may have delayed the urgent

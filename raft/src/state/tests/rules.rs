@@ -516,3 +516,27 @@ fn version_rises_only_when_all_members_support_it() {
     assert_eq!(world.apply_err(upgraded(Incarnation(0xb2), b, Incarnation(0xb3), 1)), too_old);
     assert_eq!(world.apply_err(add("c")), too_old);
 }
+
+#[test]
+fn address_list_needs_version_2() {
+    let mut world = World::new();
+    let Command::Incarnate { node, expected, mut start } = world.start(A, Incarnation(99)) else { panic!() };
+    start.max_version = 2;
+    world.apply_ok(Command::Incarnate { node, expected, start: start.clone() });
+    let expected = std::mem::replace(&mut start.incarnation, Incarnation(101));
+    start.address = "192.0.2.1:7400,198.51.100.1:7400".into();
+    let mut join = add_with("b", OPEN);
+    (join.member.address, join.member.max_version) = (start.address.clone(), 2);
+    let commands = [Command::Incarnate { node, expected, start }, Command::AddMember(join)];
+    for command in &commands {
+        assert_eq!(
+            world.state.check_supported(command),
+            Err(Refusal::VersionTooLow { needs: 2, current: 1 })
+        );
+    }
+    world.apply_ok(Command::SetClusterVersion(2));
+    for command in commands {
+        world.apply_ok(command);
+    }
+    assert!(world.state.members().iter().all(|member| addresses::parse(&member.address).len() == 2));
+}

@@ -100,8 +100,16 @@ fn replies() -> Vec<(&'static str, Reply)> {
 /// Returns the messages that are neither a `Request` nor a `Reply`.
 fn others() -> Vec<(&'static str, Body)> {
     let cluster = CLUSTER.0.to_vec();
-    let hello =
-        Hello { version_min: 1, version_max: 2, cluster, from: 1, to: 2, lane: 3, max_cluster_version: 1 };
+    let hello = Hello {
+        version_min: 1,
+        version_max: 2,
+        cluster,
+        from: 1,
+        to: 2,
+        lane: 3,
+        max_cluster_version: 1,
+        addresses: String::new(),
+    };
     let meta = Meta { last: Some(LAST), members: members(), members_at: Some(LAST) };
     let piece = SnapshotPiece { begin: Some(SnapshotBegin::new(VOTE, &meta)), octets: vec![3; 20] };
     vec![

@@ -5,6 +5,7 @@ mod failures;
 mod golden;
 mod halves;
 mod load;
+mod paths;
 mod relay;
 mod unauthenticated;
 

@@ -37,6 +37,7 @@ fn hello(from: u64, to: u64) -> Hello {
         to,
         lane: 1,
         max_cluster_version: supported_version(),
+        addresses: String::new(),
     }
 }
 
