@@ -223,8 +223,8 @@ fn tun_mtu_leaves_room_for_relay_headers() {
             (1_300, "198.51.100.1", 1_400),
         ] {
             run(&format!("ip link set out0 mtu {link}"));
-            let cluster_address = Some(own.parse().unwrap());
-            let (steering, _) = Steering::up(Config { cluster_address, ..config() }).await.unwrap();
+            let cluster_addresses = vec![own.parse().unwrap()];
+            let (steering, _) = Steering::up(Config { cluster_addresses, ..config() }).await.unwrap();
             let shown = text("ip link show dev pontoon0");
             assert!(shown.contains(&format!("mtu {mtu} ")), "{own} on a link with MTU {link}: {shown}");
             steering.down().await;
@@ -402,7 +402,7 @@ fn config() -> Config {
     Config {
         tun: TUN.into(),
         mtu: 1_400,
-        cluster_address: None,
+        cluster_addresses: Vec::new(),
         outside: Side {
             device: "out0".into(),
             addresses: vec![service(SERVICE[0], 24), service(SERVICE[1], 64)],

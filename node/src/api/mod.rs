@@ -150,7 +150,10 @@ pub struct Members {
 pub struct Member {
     pub name: String,
     pub id: u64,
+    /// The first address in `paths`.
     pub address: String,
+    #[serde(default)]
+    pub paths: Vec<MemberPath>,
     pub state: NodeState,
     pub vote: Vote,
     pub role: Role,
@@ -166,6 +169,14 @@ pub struct Member {
     pub replicating: Option<bool>,
     /// Progress of the snapshot that the member is receiving.
     pub snapshot: Option<SnapshotProgress>,
+}
+
+/// One `advertise` address of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberPath {
+    pub address: String,
+    /// The members whose heartbeats get no response at this address.
+    pub down_for: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

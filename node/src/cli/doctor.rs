@@ -76,6 +76,7 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
     checks.extend(requirements::capabilities().into_iter().map(|it| required("capabilities", it)));
     checks.push(raw_esp());
     checks.extend([500, 4500].map(|port| udp_port(port, running)));
+    checks.extend(config.iter().flat_map(|config| advertise(config.advertise.all())));
     let data_dir = config.as_ref().map_or(Path::new(DEFAULT_DATA_DIR), |config| &config.data_dir);
     checks.push(fsync(data_dir));
     let devices = config
@@ -188,6 +189,27 @@ fn udp_port(port: u16, running: bool) -> Check {
     }
 }
 
+/// Checks that each `advertise` address is assigned to a device. The node starts if any is.
+fn advertise(addresses: &[SocketAddr]) -> Vec<Check> {
+    let is_assigned = |address: &SocketAddr| {
+        let mut any_port = *address;
+        any_port.set_port(0);
+        UdpSocket::bind(any_port).is_ok()
+    };
+    let starts = addresses.iter().any(is_assigned);
+    let check = |address: &SocketAddr| {
+        let ip = address.ip();
+        let (text, fix) =
+            (format!("no device has the advertise address {ip}"), "assign it, or correct node.toml");
+        match (is_assigned(address), starts) {
+            (true, _) => ok("advertise", format!("the advertise address {ip} is assigned")),
+            (false, true) => warn("advertise", text, fix),
+            (false, false) => fail("advertise", text, fix),
+        }
+    };
+    addresses.iter().map(check).collect()
+}
+
 /// Measures the fdatasync latency of the file system that will hold the log.
 fn fsync(data_dir: &Path) -> Check {
     let dir = data_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
@@ -286,6 +308,15 @@ mod tests {
         let check = fsync(&dir.path().join("not/there/yet"));
         assert_ne!(check.state, State::Fail, "{}", check.text);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "the test file is removed");
+    }
+
+    #[test]
+    fn unassigned_advertise_address_fails_only_if_none_is_assigned() {
+        let [assigned, unassigned] = ["127.0.0.1:7400", "203.0.113.77:7400"].map(|it| it.parse().unwrap());
+        let states =
+            |addresses: &[SocketAddr]| advertise(addresses).iter().map(|it| it.state).collect::<Vec<_>>();
+        assert_eq!(states(&[unassigned, assigned]), [State::Warn, State::Ok]);
+        assert_eq!(states(&[unassigned]), [State::Fail]);
     }
 
     #[test]

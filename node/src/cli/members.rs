@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::Context;
-use crate::api::{Member, Members, Removed, Vote, variant_name};
+use crate::api::{Member, MemberPath, Members, Removed, Vote, variant_name};
 use crate::cluster::replication::Lag;
 use crate::control::Call;
 use crate::error::{Exit, UserError};
@@ -90,7 +90,18 @@ pub fn text(members: &Members) -> String {
         table.push([leading_cells(member), vec![behind, digest, or_dash(&member.version)]].concat());
     }
     let notes: String = members.members.iter().filter_map(replication_note).collect();
-    table.table() + &notes + &summary(members)
+    let paths: String = members.members.iter().filter_map(paths_note).collect();
+    table.table() + &paths + &notes + &summary(members)
+}
+
+/// Lists the addresses of a member that has several, with the state of each.
+fn paths_note(member: &Member) -> Option<String> {
+    let describe = |path: &MemberPath| match &path.down_for[..] {
+        [] => path.address.clone(),
+        members => format!("{} (DOWN for {})", path.address, members.join(", ")),
+    };
+    let paths: Vec<String> = member.paths.iter().map(describe).collect();
+    (paths.len() > 1).then(|| format!("paths to {}: {}\n", member.name, paths.join(", ")))
 }
 
 /// Returns the cells that the table and the TSV output have in common.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use ipsec::types::Segment;
 use prost::Message;
 use raft::state::NodeId;
+use raft::transport::LinkError;
 use raft::{Cluster, Role};
 use tokio::task::JoinSet;
 
@@ -83,6 +84,8 @@ pub async fn gather_from(
 }
 
 /// Calls `method` on all `nodes` concurrently. Returns the responses that arrive within `timeout`.
+///
+/// A call whose connection fails is repeated once, so that a switch to another path does not make a node look down.
 pub async fn call_all<A: Message + Default + 'static>(
     nodes: impl Iterator<Item = NodeId>,
     rpc: &Rpc,
@@ -94,7 +97,11 @@ pub async fn call_all<A: Message + Default + 'static>(
     for node in nodes {
         let rpc = rpc.clone();
         requests.spawn(async move {
-            let figures = rpc.call::<A>(node, method, &request, timeout).await;
+            let started = tokio::time::Instant::now();
+            let mut figures = rpc.call::<A>(node, method, &request, timeout).await;
+            if matches!(figures, Err(LinkError::Failed(_))) {
+                figures = rpc.call(node, method, &request, timeout.saturating_sub(started.elapsed())).await;
+            }
             figures.ok().map(|figures| (node, figures))
         });
     }

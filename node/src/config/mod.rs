@@ -10,6 +10,7 @@
 //! nothing.
 
 pub mod active;
+mod advertise;
 pub mod crl_cache;
 pub mod diagnostic;
 mod gateway_toml;
@@ -22,6 +23,7 @@ pub mod swanctl;
 pub mod units;
 pub mod url;
 
+pub use advertise::Advertise;
 pub use diagnostic::{Diagnostic, Report};
 #[cfg(test)]
 pub(crate) use gateway_toml::tests::certificates::ca;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raft::store::Engine;
 
+use super::advertise::Advertise;
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::networks::link_address;
 use super::reader::{Located, Notes, Reader};
@@ -26,8 +27,7 @@ const DEFAULT_WORKERS_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
     pub name: String,
-    /// The address at which other nodes reach this one, over TCP and UDP on the same port.
-    pub advertise: SocketAddr,
+    pub advertise: Advertise,
     pub data_dir: PathBuf,
     pub control_socket: PathBuf,
     /// `None`: no HTTP server (`http = "off"`).
@@ -126,9 +126,7 @@ impl NodeConfig {
 
 fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
     let name = file.required("name", "name = \"edge-1\"").and_then(|name| node_name(&file, name));
-    let advertise = file
-        .required("advertise", "advertise = \"198.18.0.11:7400\"")
-        .and_then(|text| advertised(&file, text));
+    let advertise = Advertise::read(&mut file);
     let data_dir = path(&mut file, "data_dir", base).unwrap_or_else(|| base.join(DATA_DIR));
     let workers = file.integer("workers", 1..=WORKERS_MAX).unwrap_or_else(|| {
         std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(DEFAULT_WORKERS_MAX))
@@ -202,30 +200,6 @@ fn node_name(file: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
         return None;
     }
     Some(name.value)
-}
-
-fn advertised(file: &Reader<'_, '_>, text: Located<String>) -> Option<SocketAddr> {
-    let address = file.parsed(text, |text| {
-        text.parse::<SocketAddr>().map_err(|_| {
-            (
-                format!("{text:?} is not an address with a port"),
-                "write 198.18.0.11:7400 or [2001:db8::11]:7400".to_owned(),
-            )
-        })
-    })?;
-    let (ip, port) = (address.value.ip(), address.value.port());
-    if ip.is_unspecified() || ip.is_multicast() || port == 0 {
-        file.notes().add(
-            Diagnostic::error(
-                Code::Value,
-                address.span,
-                format!("other nodes cannot reach {}", address.value),
-            )
-            .help("write this machine's address as the other nodes reach it, and a port"),
-        );
-        return None;
-    }
-    Some(address.value)
 }
 
 fn http_address(control: &Reader<'_, '_>, text: Located<String>) -> Option<SocketAddr> {

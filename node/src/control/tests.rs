@@ -142,6 +142,7 @@ pub(crate) fn members() -> api::Members {
             name: "edge-1".into(),
             id: 1,
             address: "198.18.0.11:7400".into(),
+            paths: Vec::new(),
             state: api::NodeState::Up,
             vote: api::Vote::Voter,
             role: api::Role::Leader,

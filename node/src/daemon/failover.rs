@@ -14,8 +14,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use ipsec::types::Incarnation;
-use raft::state::NodeId;
-use raft::transport::{Peers, TlsLinks};
+use raft::state::{NodeId, addresses};
+use raft::transport::{PathState, Peers, TlsLinks};
 use raft::{Cluster, WeakCluster, transport};
 use tokio::sync::watch;
 
@@ -64,6 +64,9 @@ pub trait PeerLinks: Send + Sync {
 
     /// Returns the session with this ID, for opening datagrams.
     fn session(&self, id: u64) -> Option<Arc<transport::Session>>;
+
+    /// Sets the state of all paths to `node`, so that connections leave those that have failed.
+    fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]);
 }
 
 impl PeerLinks for TlsLinks {
@@ -77,6 +80,10 @@ impl PeerLinks for TlsLinks {
 
     fn session(&self, id: u64) -> Option<Arc<transport::Session>> {
         TlsLinks::session(self, id)
+    }
+
+    fn set_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
+        TlsLinks::set_paths(self, node, paths);
     }
 }
 
@@ -104,7 +111,11 @@ pub async fn start(
         monitor: peer_monitor.clone(),
         on_lease_regained: Box::new(move || to_wake.wake_all()),
     };
-    let keys = Arc::new(ClusterKeys { cluster: cluster.downgrade(), links: links.clone() });
+    let keys = Arc::new(ClusterKeys {
+        cluster: cluster.downgrade(),
+        links: links.clone(),
+        monitor: peer_monitor.clone(),
+    });
     let heartbeat = Box::new(Heartbeat::new(cluster.downgrade(), parts));
     let mesh = Mesh::start(port, keys, heartbeat, timing.probe_ms)?;
     mesh.connect_workers(&worker).await?;
@@ -188,19 +199,25 @@ async fn export_metrics(observe: Observe, mesh: Mesh, peer_monitor: PeerMonitor)
     }
 }
 
-/// Supplies the mesh with members from the applied state and sessions from the links.
+/// Supplies the mesh with members from the applied state and sessions from the links, and passes on the state of its
+/// paths.
 struct ClusterKeys {
     cluster: WeakCluster,
     links: Arc<dyn PeerLinks>,
+    monitor: PeerMonitor,
 }
 
 impl KeySource for ClusterKeys {
-    fn peers(&self) -> Vec<(NodeId, SocketAddr)> {
+    fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
         let Some(cluster) = self.cluster.upgrade() else { return Vec::new() };
         let (me, state) = (cluster.node(), cluster.state());
         let others = state.members().iter().filter(|member| member.id != me);
-        // `advertise` is an IP address with a port. Skip any other form, which would come from a later release.
-        others.filter_map(|member| Some((member.id, member.address.parse().ok()?))).collect()
+        others.map(|member| (member.id, addresses::parse(&member.address))).collect()
+    }
+
+    fn on_paths(&self, node: NodeId, paths: &[(SocketAddr, PathState)]) {
+        self.links.set_paths(node, paths);
+        self.monitor.reachability().set_paths(node, paths);
     }
 
     fn outgoing(&self, node: NodeId) -> Option<Session> {

@@ -74,9 +74,7 @@ pub async fn start(
 
     let applied = cluster.applied();
     // This timestamp is only informational. Clocks are synchronized afterwards, once all members are known.
-    let incarnation = commit_incarnation(&cluster, &me, clock.utc())
-        .await
-        .map_err(|error| UserError::failed("cannot commit this node's new incarnation").why(error))?;
+    let incarnation = commit_incarnation(&cluster, &me, clock.utc()).await.map_err(incarnation_error)?;
     let clocks = time_sync::initial_sync(&cluster, &ctx.rpc, &clock).await;
     let name = me.name;
     ctx.observe.emit(Event::Incarnation { node: name.clone(), incarnation: incarnation.0 });
@@ -143,7 +141,12 @@ async fn commit_incarnation(
         if expected == incarnation {
             return Ok(incarnation);
         }
-        match cluster.propose(Command::Incarnate { node, expected, start: start.clone() }).await {
+        let incarnate = Command::Incarnate { node, expected, start: start.clone() };
+        if cluster.state().check_supported(&incarnate).is_err() {
+            // This node may not have applied the upgrade yet.
+            cluster.barrier().await?;
+        }
+        match cluster.propose(incarnate).await {
             // A new or lagging node may not have applied its previous incarnation yet.
             Err(ProposeError::Refused(Refusal::IncarnationChanged { .. })) => {
                 cluster.barrier().await?;
@@ -153,6 +156,17 @@ async fn commit_incarnation(
         }
     })
     .await
+}
+
+fn incarnation_error(error: ProposeError) -> UserError {
+    match error {
+        ProposeError::Refused(refusal @ Refusal::VersionTooLow { .. }) => {
+            UserError::failed("this node's configuration needs a newer cluster version")
+                .why(format!("a list in `advertise` {refusal}"))
+                .hint("advertise one address until `pontoon upgrade` has run")
+        }
+        error => UserError::failed("cannot commit this node's new incarnation").why(error),
+    }
 }
 
 /// Retries a proposal while there is no leader or its outcome is unknown.

@@ -76,17 +76,22 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
     Ok((handle, reports))
 }
 
-/// Binds the TLS listener and the mesh socket on the `advertise` address.
+/// Binds the TLS listener and the mesh sockets on each `advertise` address.
 pub(super) async fn listen(
     config: &NodeConfig,
     raft: &RaftRuntime,
 ) -> Result<(TlsLinks, mesh::MeshPort), StartError> {
     let deadline = tokio::time::Instant::now() + PREDECESSOR_TIMEOUT;
     loop {
-        let (address, timing) = (config.advertise, config.timing.raft);
+        let (advertise, timing) = (config.advertise.clone(), config.timing.raft);
         let bound = async {
-            let links = raft.run(async move { TlsLinks::bind(address, &timing).await }).await;
-            let links = links.map_err(|source| StartError::bind(address, "tcp", source))?;
+            let links =
+                async move { TlsLinks::bind_all(advertise.first(), advertise.further(), &timing).await };
+            let links = raft
+                .run(links)
+                .await
+                .map_err(|(address, source)| StartError::bind(address, "tcp", source))?;
+            links.announce();
             Ok::<_, StartError>((links, open_port(config)?))
         };
         match bound.await {
@@ -99,9 +104,13 @@ pub(super) async fn listen(
 }
 
 pub(super) fn open_port(config: &NodeConfig) -> Result<mesh::MeshPort, StartError> {
-    let advertise = config.advertise;
-    mesh::MeshPort::open(advertise, config.workers)
-        .map_err(|OpenError { source, .. }| StartError::bind(advertise, "udp", source))
+    let failed = |address| move |OpenError { source, .. }| StartError::bind(address, "udp", source);
+    let first = config.advertise.first();
+    let mut port = mesh::MeshPort::open(first, config.workers).map_err(failed(first))?;
+    for &address in config.advertise.further() {
+        port.add(address, config.workers).map_err(failed(address))?;
+    }
+    Ok(port)
 }
 
 pub(super) fn options(config: &NodeConfig, links: &TlsLinks) -> Options {
@@ -132,7 +141,7 @@ pub(crate) fn steering_config(config: &NodeConfig) -> steering::Config {
     steering::Config {
         tun: config.tun.clone(),
         mtu: steering::MTU_DEFAULT,
-        cluster_address: Some(config.advertise.ip()),
+        cluster_addresses: config.advertise.all().iter().map(SocketAddr::ip).collect(),
         outside: side(&config.outside),
         inside: side(&config.inside),
     }

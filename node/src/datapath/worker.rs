@@ -193,9 +193,10 @@ impl<C: Clock> EventLoop<C> {
             }
             let relay = &mut self.core.relay;
             if std::mem::take(&mut relay.link_changed)
-                && let Some(fd) = relay.link.as_ref().and_then(|link| link.fd())
+                && let Some(link) = &relay.link
             {
-                poller.add(fd, self.core.ports.len() as u32 + 1)?;
+                let token = self.core.ports.len() as u32 + 1;
+                link.fds().into_iter().try_for_each(|fd| poller.add(fd, token))?;
             }
         }
     }

@@ -127,7 +127,13 @@ impl Detector {
         reconnected
     }
 
-    /// Returns how often `node` has resumed acknowledging after a gap.
+    /// Counts a reconnect after the path to `node` has failed: it kept acknowledging on another path, but missed
+    /// datagrams. Returns true if it is a peer.
+    pub fn on_path_lost(&mut self, node: NodeId) -> bool {
+        self.nodes.get_mut(&node).map(|peer| peer.reconnects += 1).is_some()
+    }
+
+    /// Returns how often `node` has missed datagrams and is reachable again.
     pub fn reconnects(&self, node: NodeId) -> u64 {
         self.nodes.get(&node).map_or(0, |peer| peer.reconnects)
     }
@@ -355,6 +361,7 @@ mod tests {
         assert_eq!(detector.reconnects(A), 0);
         assert!(detector.on_ack(A, Millis(300)) && !detector.on_ack(A, Millis(315)), "once");
         assert_eq!((detector.reconnects(A), detector.reconnects(B)), (1, 0));
+        assert!(detector.on_path_lost(B) && detector.reconnects(B) == 1, "so does a switch of paths");
     }
 
     #[test]

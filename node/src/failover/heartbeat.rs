@@ -283,6 +283,10 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         self.monitor.update(|detector| detector.on_datagram(from, now));
     }
 
+    fn on_path_lost(&mut self, to: NodeId) {
+        self.monitor.update(|detector| detector.on_path_lost(to));
+    }
+
     fn on_timer(&mut self, now: Millis) -> Option<Millis> {
         self.monitor.update(|detector| detector.poll(now));
         self.monitor.next_deadline()

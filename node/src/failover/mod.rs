@@ -7,6 +7,7 @@
 //!
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
 //! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
+//! `reachability` collects failed links and paths for the health reports.
 
 pub mod balance;
 pub mod detector;
@@ -17,5 +18,6 @@ pub mod liveness;
 pub mod load;
 pub mod monitor;
 pub mod placement;
+pub mod reachability;
 pub mod replay_checkpoint;
 pub mod takeover;

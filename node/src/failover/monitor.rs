@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use crate::failover::detector::Detector;
 use crate::failover::liveness::{Liveness, MemberStatus, PeerState};
+use crate::failover::reachability::{REPORT_AFTER, Reachability};
 use crate::io::clock::{Clock, SystemClock};
 
 /// A handle to the failure detector. Clones share their state.
@@ -32,6 +33,7 @@ struct Inner {
     /// Number of heartbeat rounds.
     rounds: AtomicU64,
     changes: watch::Sender<()>,
+    reachability: Reachability,
 }
 
 impl PeerMonitor {
@@ -44,6 +46,7 @@ impl PeerMonitor {
             isolated: AtomicBool::new(false),
             rounds: AtomicU64::new(0),
             changes: watch::Sender::new(()),
+            reachability: Reachability::default(),
         }))
     }
 
@@ -77,7 +80,21 @@ impl PeerMonitor {
         self.detector().last_heard(node)
     }
 
-    /// Returns how often `node` has resumed acknowledging after a gap, during which it missed datagrams.
+    /// Returns the peers that have been silent for long enough to report.
+    pub fn unheard(&self) -> Vec<NodeId> {
+        let (detector, now) = (self.detector(), SystemClock.now());
+        let liveness = detector.liveness();
+        let is_overdue = |heard| u128::from(now.since(heard)) >= REPORT_AFTER.as_millis();
+        let is_unheard =
+            |node: &NodeId| liveness.is_silent(*node) && detector.last_heard(*node).is_some_and(is_overdue);
+        liveness.nodes.keys().copied().filter(is_unheard).collect()
+    }
+
+    pub fn reachability(&self) -> &Reachability {
+        &self.0.reachability
+    }
+
+    /// Returns how often `node` has missed datagrams, in a gap in its acknowledgements or on a failed path.
     pub fn reconnects(&self, node: NodeId) -> u64 {
         self.detector().reconnects(node)
     }
@@ -143,6 +160,7 @@ impl PeerMonitor {
 
     /// Reports refused connections to the detector until the links shut down.
     pub async fn follow_links(self, mut peers: watch::Receiver<Peers>) {
+        self.0.reachability.follow(peers.clone());
         loop {
             let now = SystemClock.now();
             let refused: Vec<(NodeId, Millis)> = peers

@@ -129,6 +129,13 @@ fn open_group(local: SocketAddr, count: usize, steering: &Steering) -> io::Resul
     Ok(group)
 }
 
+/// Returns the source address that the kernel's routes choose for `peer`. Sends nothing.
+pub fn route_source(peer: SocketAddr) -> io::Result<IpAddr> {
+    let socket = Socket::new(Domain::for_address(peer), Type::DGRAM, None)?;
+    socket.connect(&peer.into())?;
+    Ok(std::net::UdpSocket::from(socket).local_addr()?.ip())
+}
+
 /// Returns the MTU of the route from `local` to `peer`, lowered by any path MTU that the kernel has learnt.
 pub fn route_mtu(local: IpAddr, peer: SocketAddr) -> io::Result<usize> {
     let socket = std::net::UdpSocket::bind((local, 0))?;

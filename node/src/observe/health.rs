@@ -58,6 +58,8 @@ health_codes! {
     EvenVoters, "even-voters", Warning, "add a voter or make one a learner: an even number tolerates no additional failure";
     TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon events`; check the peer and the route to it";
     NodeDown, "node-down", Warning, "start the node, or remove it with `pontoon members remove NODE`";
+    PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
+    Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
     CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";
     LogUnverified, "log-unverified", Warning, "wait for the node to catch up; if it does not, start the voters that are down (docs/restore.md)";
     StaleSas, "stale-sas", Warning, "wait until the SAs are rekeyed; if a disk was restored, check `pontoon config show`";

@@ -97,21 +97,20 @@ fn own_address(
     }
 }
 
-/// Returns the TUN's MTU: the configured one, or less if a relayed packet of that size would not fit the link between
-/// the nodes. That limit is skipped while no device has `cluster_address`, which may be translated or not yet
-/// configured.
+/// Returns the TUN's MTU: the configured one, or less if a relayed packet of that size would not fit a link between
+/// the nodes. A link is skipped while no device has its address, which may be translated or not yet configured.
 //= CL-39
 pub(super) async fn tun_mtu(
     netlink: &Netlink,
     config: &Config,
     addresses: &[Address],
 ) -> Result<u32, SteeringError> {
-    let Some(own) = addresses.iter().find(|own| Some(own.ip) == config.cluster_address) else {
-        return Ok(config.mtu);
-    };
-    let headers = if own.ip.is_ipv6() { RELAY_HEADERS_V6 } else { RELAY_HEADERS_V4 };
-    let room = netlink.mtu(own.link).await?.saturating_sub(headers).max(MTU_MIN);
-    Ok(config.mtu.min(room))
+    let mut mtu = config.mtu;
+    for own in addresses.iter().filter(|own| config.cluster_addresses.contains(&own.ip)) {
+        let headers = if own.ip.is_ipv6() { RELAY_HEADERS_V6 } else { RELAY_HEADERS_V4 };
+        mtu = mtu.min(netlink.mtu(own.link).await?.saturating_sub(headers).max(MTU_MIN));
+    }
+    Ok(mtu)
 }
 
 /// Checks that `networks` can be routed into the TUN without cutting the node off.

@@ -78,8 +78,8 @@ pub struct Config {
     pub tun: String,
     /// The TUN's MTU in bytes, reduced if the link between the nodes requires it.
     pub mtu: u32,
-    /// This node's address on the link between the nodes.
-    pub cluster_address: Option<IpAddr>,
+    /// This node's addresses on the links between the nodes.
+    pub cluster_addresses: Vec<IpAddr>,
     pub outside: Side,
     pub inside: Side,
 }

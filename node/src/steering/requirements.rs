@@ -47,7 +47,7 @@ pub fn sysctls(config: Option<&Config>) -> Vec<Requirement> {
     let any = Config {
         tun: "default".into(),
         mtu: MTU_DEFAULT,
-        cluster_address: None,
+        cluster_addresses: Vec::new(),
         outside: side(),
         inside: side(),
     };
@@ -170,7 +170,7 @@ mod tests {
             Config {
                 tun: "pontoon0".into(),
                 mtu: MTU_DEFAULT,
-                cluster_address: None,
+                cluster_addresses: Vec::new(),
                 outside: side(),
                 inside: side(),
             }

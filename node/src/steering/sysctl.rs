@@ -216,7 +216,7 @@ mod tests {
         Config {
             tun: "pontoon0".into(),
             mtu: 1_400,
-            cluster_address: None,
+            cluster_addresses: Vec::new(),
             outside: side("eth0.5"),
             inside: side("eth1"),
         }

@@ -299,7 +299,7 @@ fn config(mode: Mode) -> Config {
     Config {
         tun: TUN.into(),
         mtu: 1_400,
-        cluster_address: None,
+        cluster_addresses: Vec::new(),
         outside: Side {
             device: "out0".into(),
             addresses: vec![service(SERVICE[0], 24), service(SERVICE[1], 64)],

@@ -18,12 +18,14 @@
 //! |---|---|
 //! | `frame` | frame layout, sealing, opening and replay protection |
 //! | `peers` | the peers, with their addresses and sessions |
+//! | `paths` | the choice among a peer's addresses |
 //! | `thread` | the event loop |
 //! | `bundle` | the format of relayed packets: splitting, sealing and reassembly |
 //! | `relay` | sending and receiving the workers' relayed packets |
 
 mod bundle;
 mod frame;
+mod paths;
 mod peers;
 mod relay;
 mod thread;
@@ -47,6 +49,7 @@ use raft::state::NodeId;
 use crate::io::{OpenError, Outside, Poller, Steering, UdpHandle, UdpSocket, Waker};
 use peers::Peer;
 use relay::BundleSockets;
+use thread::Endpoint;
 
 /// The reason why a mesh datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,8 +102,8 @@ struct MeshHandle {
     shared: Arc<MeshState>,
     waker: Waker,
     keys: Arc<dyn KeySource>,
-    /// Taken by the workers' links.
-    bundle_sockets: Mutex<Vec<BundleSockets>>,
+    /// For each local address, the sockets of each worker. Taken by the workers' links.
+    bundle_sockets: Mutex<Vec<Vec<BundleSockets>>>,
 }
 
 /// The state shared between the thread and the handles.
@@ -108,7 +111,8 @@ struct MeshState {
     peers: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
     sinks: [Mutex<Option<Box<dyn Sink>>>; Kind::ALL.len()],
     dropped: [AtomicU64; MeshDrop::ALL.len()],
-    sender: Arc<dyn MeshSender>,
+    /// One for each local address.
+    senders: Vec<Arc<dyn MeshSender>>,
     detour: ArcSwap<Detour>,
     stop: AtomicBool,
 }
@@ -127,14 +131,13 @@ impl Detour {
     }
 }
 
-/// The mesh's socket, opened before the rest of the node starts, and the spawner of its event loop.
+/// The mesh's sockets, opened before the rest of the node starts, and the spawner of its event loop.
 pub struct MeshPort {
-    local: SocketAddr,
-    socket: Box<dyn Outside>,
-    sender: Arc<dyn MeshSender>,
+    /// The three lists are indexed by local address.
+    endpoints: Vec<Endpoint>,
+    senders: Vec<Arc<dyn MeshSender>>,
+    bundle_sockets: Vec<Vec<BundleSockets>>,
     spawn: Spawner,
-    offers: Option<UdpSocket>,
-    bundle_sockets: Vec<BundleSockets>,
 }
 
 /// Starts the mesh's event loop, on a thread or in the simulator.
@@ -162,6 +165,18 @@ impl MeshSender for UdpHandle {
 impl MeshPort {
     /// Opens the UDP sockets of the mesh thread and of `workers` workers, with a spawner that starts a dedicated thread.
     pub fn open(advertise: SocketAddr, workers: usize) -> Result<MeshPort, OpenError> {
+        let spawn: Spawner = Box::new(|rounds, poller| {
+            let thread = std::thread::Builder::new().name("mesh".into());
+            thread.spawn(move || rounds.run(&poller)).map(drop)
+        });
+        let mut port =
+            MeshPort { endpoints: Vec::new(), senders: Vec::new(), bundle_sockets: Vec::new(), spawn };
+        port.add(advertise, workers)?;
+        Ok(port)
+    }
+
+    /// Opens the same sockets on the address of a further path.
+    pub fn add(&mut self, advertise: SocketAddr, workers: usize) -> Result<(), OpenError> {
         let steering = Steering::by_kind(bundle::KIND_AT as u32, bundle::ENCRYPTED, workers);
         let mut receivers = UdpSocket::open_group(advertise, 1 + workers, &steering)?;
         let socket = receivers.remove(0);
@@ -171,18 +186,10 @@ impl MeshPort {
         let offers = Some(UdpSocket::open_sender(advertise.ip())?);
         let failed = |source| OpenError { operation: "use the socket".into(), source, help: "" };
         let (local, sender) = (socket.local().map_err(failed)?, socket.handle().map_err(failed)?);
-        let spawn: Spawner = Box::new(|rounds, poller| {
-            let thread = std::thread::Builder::new().name("mesh".into());
-            thread.spawn(move || rounds.run(&poller)).map(drop)
-        });
-        Ok(MeshPort {
-            local,
-            socket: Box::new(socket),
-            sender: Arc::new(sender),
-            spawn,
-            offers,
-            bundle_sockets,
-        })
+        self.endpoints.push(Endpoint::new(local, Box::new(socket), offers));
+        self.senders.push(Arc::new(sender));
+        self.bundle_sockets.push(bundle_sockets);
+        Ok(())
     }
 
     /// Creates a port on a substitute network, such as the simulator's.
@@ -192,17 +199,19 @@ impl MeshPort {
         sender: Arc<dyn MeshSender>,
         spawn: Spawner,
     ) -> MeshPort {
-        MeshPort { local, socket, sender, spawn, offers: None, bundle_sockets: Vec::new() }
+        let endpoints = vec![Endpoint::new(local, socket, None)];
+        MeshPort { endpoints, senders: vec![sender], bundle_sockets: Vec::new(), spawn }
     }
 
-    pub fn local(&self) -> SocketAddr {
-        self.local
+    /// Returns the local address of each path.
+    pub fn local(&self) -> Vec<SocketAddr> {
+        self.endpoints.iter().map(|endpoint| endpoint.local).collect()
     }
 }
 
 impl fmt::Debug for MeshPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MeshPort({})", self.local)
+        write!(f, "MeshPort({:?})", self.local())
     }
 }
 
@@ -219,7 +228,7 @@ impl Mesh {
             peers: ArcSwap::default(),
             sinks: [const { Mutex::new(None) }; Kind::ALL.len()],
             dropped: [const { AtomicU64::new(0) }; MeshDrop::ALL.len()],
-            sender: port.sender,
+            senders: port.senders,
             detour: ArcSwap::default(),
             stop: AtomicBool::new(false),
         });
@@ -229,7 +238,7 @@ impl Mesh {
             keys: keys.clone(),
             bundle_sockets: Mutex::new(port.bundle_sockets),
         }));
-        (port.spawn)(MeshLoop::new(port.socket, shared, keys, heartbeat, probe_ms, port.offers), poller)?;
+        (port.spawn)(MeshLoop::new(port.endpoints, shared, keys, heartbeat, probe_ms), poller)?;
         Ok(mesh)
     }
 
@@ -244,7 +253,7 @@ impl Mesh {
             let mut frame = vec![0; octets.len() + OVERHEAD];
             frame[HEADROOM..][..octets.len()].copy_from_slice(octets);
             path.session.batch(1).seal(kind, &mut frame).is_ok()
-                && self.0.shared.sender.send(path.address, &frame).is_ok()
+                && self.0.shared.senders[path.source].send(path.address, &frame).is_ok()
         });
         if !sent {
             self.0.shared.count(MeshDrop::NoPath, 1);
@@ -268,10 +277,10 @@ impl Mesh {
         }
     }
 
-    /// Returns a handle to the socket for sending batches. It must not be read, because the mesh thread receives all
-    /// input.
-    pub fn outside(&self) -> io::Result<Box<dyn Outside>> {
-        self.0.shared.sender.sender()
+    /// Returns a handle to each socket for sending batches, indexed by `PeerPath::source`. They must not be read,
+    /// because the mesh thread receives all input.
+    pub fn outside(&self) -> io::Result<Vec<Box<dyn Outside>>> {
+        self.0.shared.senders.iter().map(|sender| sender.sender()).collect()
     }
 
     /// Sets the sink for frames of one kind, replacing any previous one. It runs on the mesh thread and must be fast.

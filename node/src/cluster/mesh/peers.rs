@@ -1,4 +1,4 @@
-//! The mesh's peers, each with its address and its session for sealing.
+//! The mesh's peers, each with its addresses and its session for sealing.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +8,8 @@ use arc_swap::ArcSwapOption;
 use crypto::Secret;
 use ipsec::types::Millis;
 use raft::state::NodeId;
+use raft::state::addresses::PATHS_MAX;
+use raft::transport::PathState;
 
 use super::frame::Outgoing;
 
@@ -24,7 +26,10 @@ pub struct Session {
 /// The source of addresses and sessions: the replicated membership and the links.
 pub trait KeySource: Send + Sync {
     /// Returns the other members and their addresses.
-    fn peers(&self) -> Vec<(NodeId, SocketAddr)>;
+    fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)>;
+
+    /// Receives the state of all paths to a member, whenever one changes. It runs on the mesh thread and must be fast.
+    fn on_paths(&self, _: NodeId, _: &[(SocketAddr, PathState)]) {}
 
     /// Returns the session of the connection that this node dialled, for sealing.
     fn outgoing(&self, node: NodeId) -> Option<Session>;
@@ -37,6 +42,8 @@ pub trait KeySource: Send + Sync {
 #[derive(Clone, Debug)]
 pub struct PeerPath {
     pub address: SocketAddr,
+    /// The index of the local address to send from.
+    pub source: usize,
     pub session: Arc<Outgoing>,
     /// The size of a bundle's datagrams, or `None` if the node does not receive bundles.
     pub bundle_len: Option<usize>,
@@ -44,7 +51,11 @@ pub struct PeerPath {
 
 #[derive(Debug)]
 pub(super) struct Peer {
-    pub address: SocketAddr,
+    pub addresses: Vec<SocketAddr>,
+    /// For each address, the index of the local address to send from.
+    sources: [AtomicUsize; PATHS_MAX],
+    /// The index of the address for everything but heartbeats.
+    current: AtomicUsize,
     session: ArcSwapOption<Outgoing>,
     /// As in `PeerPath`, with 0 for `None`.
     bundle_len: AtomicUsize,
@@ -54,9 +65,33 @@ pub(super) struct Peer {
 
 impl Peer {
     /// Creates a peer that keeps the session, and so the sequence numbers, of `before`.
-    pub fn new(address: SocketAddr, before: Option<&Peer>) -> Peer {
+    pub fn new(addresses: Vec<SocketAddr>, before: Option<&Peer>) -> Peer {
         let session = ArcSwapOption::new(before.and_then(|peer| peer.session.load_full()));
-        Peer { address, session, bundle_len: AtomicUsize::new(0), bundles_until: AtomicU64::new(0) }
+        Peer {
+            addresses,
+            sources: Default::default(),
+            current: AtomicUsize::new(0),
+            session,
+            bundle_len: AtomicUsize::new(0),
+            bundles_until: AtomicU64::new(0),
+        }
+    }
+
+    /// Sets the local address for each of the peer's. `choose` receives that address and its position.
+    pub fn choose_sources(&self, choose: impl Fn(SocketAddr, usize) -> usize) {
+        for (position, (address, source)) in self.addresses.iter().zip(&self.sources).enumerate() {
+            source.store(choose(*address, position), Relaxed);
+        }
+    }
+
+    /// Makes the address at `index` the current one. Returns whether it is another one, whose MTU and firewalls may
+    /// differ, so that bundles need a new offer.
+    pub fn switch_to(&self, index: usize) -> bool {
+        let switched = self.current.swap(index, Relaxed) != index;
+        if switched {
+            self.bundle_len.store(0, Relaxed);
+        }
+        switched
     }
 
     /// Adopts the session of a new connection. Without one, the current session is kept: the peer drops what it cannot
@@ -82,9 +117,15 @@ impl Peer {
         }
     }
 
+    /// Returns the current path, once there is a session.
     pub fn path(&self) -> Option<PeerPath> {
+        self.path_at(self.current.load(Relaxed))
+    }
+
+    pub fn path_at(&self, index: usize) -> Option<PeerPath> {
+        let (address, source) = (*self.addresses.get(index)?, self.sources.get(index)?.load(Relaxed));
         let session = self.session.load_full()?;
         let bundle_len = Some(self.bundle_len.load(Relaxed)).filter(|len| *len > 0);
-        Some(PeerPath { address: self.address, session, bundle_len })
+        Some(PeerPath { address, source, session, bundle_len })
     }
 }

@@ -54,14 +54,15 @@ impl Mesh {
     pub(super) fn links(&self, workers: usize) -> io::Result<Vec<Box<dyn RelayLink>>> {
         let sockets =
             std::mem::take(&mut *self.0.bundle_sockets.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut sockets = sockets.into_iter();
+        let mut sockets: Vec<_> = sockets.into_iter().map(Vec::into_iter).collect();
         let link = |worker| -> io::Result<Box<dyn RelayLink>> {
             Ok(Box::new(Link {
                 mesh: self.clone(),
                 keys: self.0.keys.clone(),
                 worker: worker as u8,
-                mesh_socket: self.outside()?,
-                sockets: sockets.next(),
+                mesh_sockets: self.outside()?,
+                sockets: sockets.iter_mut().filter_map(Iterator::next).collect(),
+                read_last: 0,
                 reassembler: Reassembler::new(worker, workers),
                 queues: Vec::new(),
                 spare: Vec::new(),
@@ -78,9 +79,12 @@ struct Link {
     mesh: Mesh,
     keys: Arc<dyn KeySource>,
     worker: u8,
-    mesh_socket: Box<dyn Outside>,
-    /// `None` on a substitute network.
-    sockets: Option<BundleSockets>,
+    /// One for each local address.
+    mesh_sockets: Vec<Box<dyn Outside>>,
+    /// One for each local address; none on a substitute network.
+    sockets: Vec<BundleSockets>,
+    /// The index of the socket that was read last. Sockets take turns, so that a busy one cannot starve another.
+    read_last: usize,
     reassembler: Reassembler,
     queues: Vec<Queue>,
     /// The emptied buffers of earlier queues.
@@ -124,9 +128,9 @@ impl RelayLink for Link {
 
     fn flush(&mut self) {
         for queue in &self.queues {
-            let sealed = match (queue.path.bundle_len, &mut self.sockets) {
+            let sealed = match (queue.path.bundle_len, self.sockets.get_mut(queue.path.source)) {
                 (Some(len), Some(sockets)) => queue.send_bundle(len, &mut self.batch, &mut sockets.sender),
-                _ => queue.send_singly(&mut self.batch, &mut *self.mesh_socket),
+                _ => queue.send_singly(&mut self.batch, &mut *self.mesh_sockets[queue.path.source]),
             };
             if sealed.is_none() {
                 self.batch.clear();
@@ -146,8 +150,7 @@ impl RelayLink for Link {
     }
 
     fn receive(&mut self, buffer: &mut RecvBatch, frames: &mut Frames) -> io::Result<bool> {
-        let Some(sockets) = &mut self.sockets else { return Ok(false) };
-        if sockets.receiver.receive(buffer)? == 0 {
+        if !self.read_any(buffer)? {
             return Ok(false);
         }
         // This locks the session table for each batch, so that a removed node's datagrams are rejected at once.
@@ -162,17 +165,31 @@ impl RelayLink for Link {
         Ok(true)
     }
 
-    fn fd(&self) -> Option<BorrowedFd<'_>> {
-        self.sockets.as_ref()?.receiver.fd()
+    fn fds(&self) -> Vec<BorrowedFd<'_>> {
+        self.sockets.iter().filter_map(|sockets| sockets.receiver.fd()).collect()
     }
 
     fn drops(&self) -> Drops {
-        let mut drops = *self.mesh_socket.drops();
-        if let Some(BundleSockets { receiver, sender }) = &self.sockets {
+        let mut drops = Drops::default();
+        self.mesh_sockets.iter().for_each(|socket| drops.merge(socket.drops()));
+        for BundleSockets { receiver, sender } in &self.sockets {
             drops.merge(receiver.drops());
             drops.merge(sender.drops());
         }
         drops
+    }
+}
+
+impl Link {
+    /// Fills `buffer` from the next socket that has datagrams. Returns false if none has.
+    fn read_any(&mut self, buffer: &mut RecvBatch) -> io::Result<bool> {
+        for _ in 0..self.sockets.len() {
+            self.read_last = (self.read_last + 1) % self.sockets.len();
+            if self.sockets[self.read_last].receiver.receive(buffer)? > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crypto::Secret;
 use ipsec::types::Millis;
 use raft::state::NodeId;
+use raft::transport::PathState;
 
 use super::*;
 use crate::datapath::relay::frame::{Header, RelayPayload};
@@ -26,7 +27,9 @@ fn detour_applies_only_to_unreachable_peers() {
 /// The addresses and sessions of all test nodes.
 #[derive(Default)]
 struct TestLinks {
-    addresses: Mutex<HashMap<NodeId, SocketAddr>>,
+    addresses: Mutex<HashMap<NodeId, Vec<SocketAddr>>>,
+    /// The last report of each node about its peer's paths.
+    paths: Mutex<HashMap<NodeId, Vec<PathState>>>,
     /// Keyed by the dialling node and the accepting node.
     sessions: Mutex<HashMap<(NodeId, NodeId), (u64, Secret)>>,
 }
@@ -43,13 +46,17 @@ impl TestLinks {
 }
 
 impl KeySource for TestKeys {
-    fn peers(&self) -> Vec<(NodeId, SocketAddr)> {
+    fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
         let addresses = self.links.addresses.lock().unwrap();
         addresses
             .iter()
-            .map(|(&node, &address)| (node, address))
+            .map(|(&node, addresses)| (node, addresses.clone()))
             .filter(|(node, _)| *node != self.me)
             .collect()
+    }
+
+    fn on_paths(&self, _: NodeId, paths: &[(SocketAddr, PathState)]) {
+        self.links.paths.lock().unwrap().insert(self.me, paths.iter().map(|(_, state)| *state).collect());
     }
 
     fn outgoing(&self, node: NodeId) -> Option<Session> {
@@ -167,7 +174,7 @@ fn many_frames_sealed_by_another_thread_arrive() {
         counter.fetch_add(frames.len() as u64, Ordering::Relaxed);
     });
     until(|| a.path(B).is_some());
-    let (path, mut outside) = (a.path(B).unwrap(), a.outside().unwrap());
+    let (path, mut outside) = (a.path(B).unwrap(), a.outside().unwrap().remove(0));
     let mut batch = crate::io::SendBatch::new();
     let mut sealing = path.session.batch(60);
     for _ in 0..60 {
@@ -216,7 +223,7 @@ fn peer_without_bundles_gets_single_frames() {
     links.connect(B, A, 12);
     let [(a, acks), (b, _)] = [A, B].map(|me| {
         let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap();
-        port.offers.take_if(|_| me == B);
+        port.endpoints[0].offers.take_if(|_| me == B);
         links.addresses.lock().unwrap().insert(me, port.local());
         let (keys, echo) = (Arc::new(TestKeys { me, links: links.clone() }), Echo::default());
         (Mesh::start(port, keys, Box::new(echo.clone()), 5).unwrap(), echo)
@@ -239,7 +246,7 @@ fn peer_without_bundles_gets_single_frames() {
 fn invalid_datagrams_are_dropped_and_counted() {
     let (links, [(a, _), (b, _)]) = two_meshes();
     let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let address = links.addresses.lock().unwrap()[&B];
+    let address = links.addresses.lock().unwrap()[&B][0];
     outsider.send_to(&[1; 60], address).unwrap();
     outsider.send_to(&[1; 3], address).unwrap();
     until(|| dropped(&b, MeshDrop::Session) >= 1 && dropped(&b, MeshDrop::Malformed) >= 1);
@@ -266,4 +273,31 @@ fn new_connection_replaces_session() {
     until(|| a.path(B).is_some_and(|path| path.session.id == 13));
     let before = heard.0.lock().unwrap().len();
     until(|| heard.0.lock().unwrap().len() > before + 3);
+}
+
+#[test]
+fn bundles_use_the_second_path_if_the_first_is_silent() {
+    let links = Arc::new(TestLinks::default());
+    links.connect(A, B, 11);
+    links.connect(B, A, 12);
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let [a, b] = [A, B].map(|me| {
+        let mut port = MeshPort::open("127.0.0.1:0".parse().unwrap(), 1).unwrap();
+        port.add("127.0.0.2:0".parse().unwrap(), 1).unwrap();
+        let mut addresses = port.local();
+        if me == B {
+            addresses[0] = silent.local_addr().unwrap();
+        }
+        links.addresses.lock().unwrap().insert(me, addresses);
+        let keys = Arc::new(TestKeys { me, links: links.clone() });
+        Mesh::start(port, keys, Box::new(Echo::default()), 5).unwrap()
+    });
+    until(|| links.paths.lock().unwrap().get(&A) == Some(&vec![PathState::Down, PathState::Up]));
+    let second = links.addresses.lock().unwrap()[&B][1];
+    until(|| a.path(B).is_some_and(|path| path.address == second && path.bundle_len.is_some()));
+    let (mut from, mut to) = (a.links(1).unwrap().remove(0), b.links(1).unwrap().remove(0));
+    assert!(from.queue(B, &INNER, b"relayed"));
+    from.flush();
+    let mut frames = Frames::default();
+    until(|| received_frames(&mut *to, &mut frames) == [INNER.frame(b"relayed")]);
 }

@@ -34,6 +34,8 @@ pub enum Lag {
     Unverified,
     /// Its actors are not running yet.
     Starting,
+    /// The leader has no link to it.
+    Unreachable,
 }
 
 /// Remembers each member's target between observations. Clones share their state.
@@ -99,6 +101,7 @@ impl ReplicationMonitor {
         let known = if leader.is_some() { 0 } else { history.committed };
         let committed = stats.values().filter_map(|it| it.committed).fold(known, u64::max);
         history.committed = committed;
+        let unlinked = leader.map_or(&[][..], |leader| &leader.unlinked);
         let leader = leader.and_then(|leader| leader.replica.as_ref());
         let head = Position { logged: leader.map_or(committed, |it| it.last_log), applied: committed };
 
@@ -119,7 +122,8 @@ impl ReplicationMonitor {
                 Some(snapshot) => Some(Lag::Snapshot(snapshot)),
                 None if target.lagging => Some(Lag::Behind(position.behind(head))),
                 None if replica.is_some_and(|it| it.unverified) => Some(Lag::Unverified),
-                None => replica.is_some_and(|it| it.starting).then_some(Lag::Starting),
+                None if replica.is_some_and(|it| it.starting) => Some(Lag::Starting),
+                None => unlinked.contains(&node.0).then_some(Lag::Unreachable),
             };
             lagging.extend(lag.map(|lag| (node, lag)));
         }
@@ -157,6 +161,7 @@ impl fmt::Display for Lag {
             Lag::Behind(1) => f.write_str("is 1 entry behind"),
             Lag::Behind(entries) => write!(f, "is {} entries behind", grouped(*entries)),
             Lag::Unverified => f.write_str("has an unverified log"),
+            Lag::Unreachable => f.write_str("is unreachable for the leader"),
             Lag::Starting => f.write_str("has not finished starting"),
         }
     }

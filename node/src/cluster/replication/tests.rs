@@ -52,6 +52,15 @@ fn replica(stats: &mut BTreeMap<NodeId, NodeStats>, node: u64) -> &mut ReplicaSt
 }
 
 #[test]
+fn member_without_link_from_leader_lags_even_on_an_idle_log() {
+    let mut stats = responses([10; 3], [10; 3]);
+    stats.get_mut(&NodeId(2)).unwrap().unlinked = vec![3];
+    assert_eq!(Script::new().observe(&stats), [], "a follower sends no entries");
+    stats.get_mut(&NodeId(1)).unwrap().unlinked = vec![3];
+    assert_eq!(Script::new().observe(&stats), [(3, Lag::Unreachable)]);
+}
+
+#[test]
 fn stalled_members_lag_until_they_catch_up() {
     for (case, logged, applied, expected) in [
         ("log stalls", [12, 12, 10], [12, 12, 10], &[(3, Lag::Behind(2))][..]),

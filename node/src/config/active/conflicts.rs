@@ -84,10 +84,13 @@ pub fn conflicts_of_older_release(gateway: &Gateway) -> Vec<Conflict> {
     found
 }
 
-/// Returns the name and `advertise` address of each member.
+/// Returns each `advertise` address of each member, with the member's name.
 pub fn members(state: &State) -> Vec<Advertised> {
-    let address = |text: &str| text.parse().ok().map(|address: std::net::SocketAddr| address.ip());
-    state.members().iter().filter_map(|it| Some((it.name.clone(), address(&it.address)?))).collect()
+    let of_member = |member: &raft::state::Member| -> Vec<Advertised> {
+        let addresses = raft::state::addresses::parse(&member.address);
+        addresses.iter().map(|address| (member.name.clone(), address.ip())).collect()
+    };
+    state.members().iter().flat_map(of_member).collect()
 }
 
 /// Returns the first problem of one network, and whether it is fatal.

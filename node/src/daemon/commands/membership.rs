@@ -82,7 +82,7 @@ impl Daemon {
             uses,
             role: vote(role),
             expires_at: format_time(expires_at),
-            address: self.config.advertise.to_string(),
+            address: self.config.advertise.first().to_string(),
         })
     }
 

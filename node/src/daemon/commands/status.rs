@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipsec::types::Segment;
-use raft::state::{Draining, Grant, Member, NodeId, State};
+use raft::state::{Draining, Grant, Member, NodeId, State, addresses};
 use raft::store::Peer;
 use raft::{Cluster, RaftStatus};
 use tokio::time::Instant;
@@ -105,7 +105,8 @@ impl Overview {
             api::Member {
                 name: member.name.clone(),
                 id: member.id.0,
-                address: member.address.clone(),
+                address: addresses::first(&member.address).to_owned(),
+                paths: self.paths(member.id, &member.address),
                 state: self.node_state(member, owned),
                 vote: if votes { api::Vote::Voter } else { api::Vote::Learner },
                 role: self.role(member.id),
@@ -128,7 +129,8 @@ impl Overview {
         (self.state.applied() < node.0).then(|| api::Member {
             name: self.me.name.clone(),
             id: node.0,
-            address: self.me.address.clone(),
+            address: addresses::first(&self.me.address).to_owned(),
+            paths: self.paths(node, &self.me.address),
             state: api::NodeState::Joining,
             vote: api::Vote::Learner,
             role: self.role(node),
@@ -143,10 +145,24 @@ impl Overview {
         })
     }
 
+    /// Returns each address in `list`, with the members that miss responses from `node` there.
+    pub fn paths(&self, node: NodeId, list: &str) -> Vec<api::MemberPath> {
+        let path = |address: String| {
+            // A path keeps its last state while the whole node is silent.
+            let reports = self
+                .stats
+                .iter()
+                .filter(|(_, stats)| self.is_up(node) && stats.failed_paths.contains(&address));
+            let down_for = reports.filter_map(|(reporter, _)| self.name(*reporter)).collect();
+            api::MemberPath { address, down_for }
+        };
+        addresses::parse(list).iter().map(ToString::to_string).map(path).collect()
+    }
+
     fn snapshot(&self, node: NodeId) -> Option<api::SnapshotProgress> {
         match self.lagging.get(&node)? {
             Lag::Snapshot(snapshot) => Some(*snapshot),
-            Lag::Behind(_) | Lag::Unverified | Lag::Starting => None,
+            Lag::Behind(_) | Lag::Unverified | Lag::Starting | Lag::Unreachable => None,
         }
     }
 

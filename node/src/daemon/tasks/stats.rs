@@ -49,6 +49,10 @@ pub fn register_handler(
             }
             figures.enforced_revision = Some(gateway.load().revision);
             figures.config_problem = gateway.problem();
+            let reachability = peer_monitor.reachability();
+            figures.unlinked = reachability.unlinked().iter().map(|node| node.0).collect();
+            figures.unheard = peer_monitor.unheard().iter().map(|node| node.0).collect();
+            figures.failed_paths = reachability.failed_paths().iter().map(ToString::to_string).collect();
             if wanted.host {
                 figures.host = serde_json::to_vec(&*gateway.inspect_host().await).unwrap_or_default();
             }

@@ -60,8 +60,8 @@ pub trait RelayLink: Send + fmt::Debug {
     /// Reads one batch into `buffer` and appends its frames to `frames`. Returns false if nothing was pending.
     fn receive(&mut self, buffer: &mut RecvBatch, frames: &mut Frames) -> io::Result<bool>;
 
-    /// Returns the descriptor to poll before `receive`, or `None` if all frames arrive through the inlet.
-    fn fd(&self) -> Option<BorrowedFd<'_>>;
+    /// Returns the descriptors to poll before `receive`; none if all frames arrive through the inlet.
+    fn fds(&self) -> Vec<BorrowedFd<'_>>;
 
     /// Returns the drop counters of the link's sockets.
     fn drops(&self) -> Drops;

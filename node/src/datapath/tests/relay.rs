@@ -52,8 +52,8 @@ impl RelayLink for FakeLink {
         Ok(false)
     }
 
-    fn fd(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
-        None
+    fn fds(&self) -> Vec<std::os::fd::BorrowedFd<'_>> {
+        Vec::new()
     }
 
     fn drops(&self) -> Drops {

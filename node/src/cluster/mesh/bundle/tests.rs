@@ -18,7 +18,7 @@ const OUTER: Class = Class { encrypted: false, ..INNER };
 struct Keys(u64);
 
 impl KeySource for Keys {
-    fn peers(&self) -> Vec<(NodeId, SocketAddr)> {
+    fn peers(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
         Vec::new()
     }
 

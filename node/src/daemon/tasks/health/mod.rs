@@ -3,6 +3,7 @@
 mod certificates;
 mod disk;
 mod load;
+mod paths;
 mod pools;
 mod replication;
 
@@ -202,6 +203,7 @@ impl HealthChecker {
 /// Checks the health conditions that involve several nodes.
 fn cluster_health(observe: &Observe, overview: &Overview) {
     replication::check_health(observe, overview);
+    paths::check_health(observe, overview);
     let down: Vec<&str> = overview
         .state
         .members()
