@@ -5,6 +5,7 @@
 //! | a cut path | frames dropped on it | the switch |
 //! | a leader that cannot send or cannot receive | a new leader | the nodes' logs |
 //! | an owner that is down or partitioned | a takeover from that owner | the nodes' logs |
+//! | one of two paths lost | no takeover | the nodes' logs |
 //! | a victim known in advance | an IKE_AUTH and a rekey that its successor answered | `interrupted` |
 //! | a restore without a reboot | a node that found its log shorter than its high-water mark | the nodes' logs |
 //! | tiny blocks | an exhausted block; after a join, an installed snapshot | metrics, logs |
@@ -83,6 +84,8 @@ fn missing(run: &Run<'_>, evidence: &Evidence) -> Vec<String> {
         let taken = |(at_us, from): &(u64, Edge)| during.contains(at_us) && injection.affects(*from);
         let took = evidence.takeovers.iter().any(taken);
         require(!kind.causes_takeover() || took, format!("a takeover from a node hit by {name}"));
+        let undisturbed = !evidence.takeovers.iter().any(|(at_us, _)| during.contains(at_us));
+        require(kind != Nemesis::PathLost || undisturbed, format!("a round of {name} without a takeover"));
     }
     let had = |is: fn(&Injection) -> bool| rounds.iter().any(|round| is(&round.injection));
     if had(|injection| injection.nemesis.victim(injection.roles).is_some()) {
@@ -231,12 +234,10 @@ mod tests {
     #[test]
     fn fully_exercised_run_is_accepted() {
         for nemesis in Nemesis::ALL {
+            let mut evidence = complete_evidence();
+            evidence.takeovers.retain(|_| nemesis != Nemesis::PathLost);
             for load in Load::ALL {
-                assert_eq!(
-                    missing_in(load, round(nemesis), &complete_evidence()),
-                    Vec::<String>::new(),
-                    "{nemesis:?}"
-                );
+                assert_eq!(missing_in(load, round(nemesis), &evidence), Vec::<String>::new(), "{nemesis:?}");
             }
         }
     }
@@ -246,6 +247,7 @@ mod tests {
         let (alone, wiped) = (Nemesis::LeaderAlone, Nemesis::Wiped);
         let steady = |round, evidence: Evidence| missing_in(Load::Steady, round, &evidence);
         for (missing, wanted) in [
+            (steady(round(Nemesis::PathLost), complete_evidence()), "without a takeover"),
             (
                 steady(round(alone), Evidence { leaders: vec![(150, edge(1))], ..complete_evidence() }),
                 "another leader",

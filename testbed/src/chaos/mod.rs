@@ -143,7 +143,9 @@ pub fn run(env: &TestEnv, plan: &Plan) -> Result {
     let gateway = Gateway { ike, ..Gateway::default() };
     let own_clocks = plan.faults.iter().any(|nemesis| nemesis.skews_clocks());
     let (nodes, impairment_seed, build) = (plan.nodes, Some(plan.seed), plan.load.build());
-    let shape = ClusterSpec { nodes, impairment_seed, own_clocks, build, ..ClusterSpec::relaxed() };
+    let second_path = plan.faults.contains(&Nemesis::PathLost);
+    let shape =
+        ClusterSpec { nodes, impairment_seed, own_clocks, build, second_path, ..ClusterSpec::relaxed() };
     let settings = Settings { log_keys: true, ..Settings::default() };
     let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
     let tunnels = Tunnels::connect(&bridge.client, TUNNELS)?;

@@ -6,6 +6,7 @@
 //!   bridge            1 2 - 3 - 4 5      only one node reaches all others
 //!   mute, one-way     the leader cannot send; the leader cannot receive
 //!   deaf              the leader receives no datagrams, but its connections work
+//!   path-lost         the first of two paths between all nodes fails; a run with this fault has two throughout
 //!   leader, owner     isolated on the cluster network; the clients still reach it
 //!   killed, stopped   kill -9 of one or two nodes; SIGSTOP, then SIGCONT
 //!   wiped, gone       a node loses its disk, or leaves; a new member replaces it
@@ -32,6 +33,7 @@ use crypto::rng::Rng;
 
 use super::restored::Restore;
 use crate::net::world::clock;
+use crate::net::world::cluster::paths::LinkPath;
 use crate::net::world::cluster::{Cluster, Edge};
 use crate::net::world::disk::{DiskFault, DiskFaultGuard};
 use crate::net::world::switch::Impairment;
@@ -67,6 +69,7 @@ pub enum Nemesis {
     Mute,
     OneWay,
     Deaf,
+    PathLost,
     LeaderAlone,
     OwnerAlone,
     Killed,
@@ -88,13 +91,14 @@ pub enum Nemesis {
 }
 
 impl Nemesis {
-    pub const ALL: [Nemesis; 24] = [
+    pub const ALL: [Nemesis; 25] = [
         Nemesis::Halves,
         Nemesis::MajorityRing,
         Nemesis::Bridge,
         Nemesis::Mute,
         Nemesis::OneWay,
         Nemesis::Deaf,
+        Nemesis::PathLost,
         Nemesis::LeaderAlone,
         Nemesis::OwnerAlone,
         Nemesis::Killed,
@@ -123,6 +127,7 @@ impl Nemesis {
             Nemesis::Mute => "mute",
             Nemesis::OneWay => "one-way",
             Nemesis::Deaf => "deaf",
+            Nemesis::PathLost => "path-lost",
             Nemesis::LeaderAlone => "leader-alone",
             Nemesis::OwnerAlone => "owner-alone",
             Nemesis::Killed => "killed",
@@ -154,6 +159,7 @@ impl Nemesis {
                 | Nemesis::Mute
                 | Nemesis::OneWay
                 | Nemesis::Deaf
+                | Nemesis::PathLost
                 | Nemesis::LeaderAlone
                 | Nemesis::OwnerAlone
                 | Nemesis::Combined
@@ -203,7 +209,8 @@ impl Nemesis {
 
     /// Returns whether some node is certain to lose segments.
     pub fn causes_takeover(self) -> bool {
-        let cuts_off = self.cuts_paths() && !matches!(self, Nemesis::MajorityRing | Nemesis::Bridge);
+        let cuts_off =
+            self.cuts_paths() && !matches!(self, Nemesis::MajorityRing | Nemesis::Bridge | Nemesis::PathLost);
         cuts_off || self.restarts() || matches!(self, Nemesis::Stopped | Nemesis::Wiped)
     }
 
@@ -299,6 +306,7 @@ impl Injection {
                 isolated = vec![roles.leader];
                 cluster.drop_datagrams_to(roles.leader)?;
             }
+            Nemesis::PathLost => cluster.cut_path(LinkPath::First)?,
             Nemesis::LeaderAlone | Nemesis::OwnerAlone => {
                 let alone = if nemesis == Nemesis::LeaderAlone { roles.leader } else { roles.owner };
                 isolated = vec![alone];

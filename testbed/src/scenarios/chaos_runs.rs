@@ -36,6 +36,11 @@ pub(super) const LIST: &[Scenario] = &[
         description: "three nodes: one, then two, start on older copies of their disks; the same SAs continue",
         run: restored,
     },
+    Scenario {
+        name: "n7-paths",
+        description: "three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over",
+        run: paths,
+    },
 ];
 
 const NODES: usize = 5;
@@ -84,6 +89,11 @@ fn tiny(env: &TestEnv) -> Result {
 fn restored(env: &TestEnv) -> Result {
     let faults = vec![Nemesis::Restored, Nemesis::RestoredRebooted, Nemesis::RestoredMajority];
     chaos::run(env, &Plan { nodes: 3, seed: 6, faults, load: Load::Steady })
+}
+
+fn paths(env: &TestEnv) -> Result {
+    let faults = vec![Nemesis::PathLost, Nemesis::OwnerAlone, Nemesis::PathLost];
+    chaos::run(env, &Plan { nodes: 3, seed: 7, faults, load: Load::Steady })
 }
 
 fn run(env: &TestEnv, seed: u64, faults: &[Nemesis], load: Load) -> Result {

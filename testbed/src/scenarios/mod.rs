@@ -3,6 +3,7 @@
 //! A scenario is a script: set up, act, check. Each builds its own network, so any can run alone: `cargo netns s3` runs
 //! all whose name starts with `s3`.
 
+mod address_change;
 mod alerts;
 mod baseline;
 mod catch_up;
@@ -45,6 +46,7 @@ mod quick;
 mod quorum_loss;
 mod radius;
 mod radius_restrictions;
+mod redundant_paths;
 mod rekey;
 mod rekey_groups;
 mod restore_cluster;
@@ -144,6 +146,8 @@ pub fn all() -> Vec<Scenario> {
         startup::LIST,
         catch_up::LIST,
         spare_voters::LIST,
+        redundant_paths::LIST,
+        address_change::LIST,
         chaos_runs::LIST,
     ]
     .concat()

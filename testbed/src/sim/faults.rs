@@ -10,6 +10,7 @@ use raft::state::{Command, Draining};
 use super::checker::Invariant;
 use super::disk::Health;
 use super::network::{Host, HostState, PathQuality};
+use super::paths::PathLoss;
 use super::profile::scaled;
 use super::restore::{Hosts, Scope};
 use super::world::World;
@@ -37,6 +38,8 @@ pub enum Fault {
     MajorityRing,
     /// A path is cut in one direction.
     OneWay(Host, Host),
+    /// One of two networks fails.
+    PathLost(PathLoss),
     /// Loss, delay and duplication on all paths.
     Rough,
     /// All packets to the host are delayed by this many milliseconds, about the length of a lease.
@@ -66,7 +69,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const KINDS: usize = 21;
+    pub const KINDS: usize = 22;
 
     pub fn name(self) -> &'static str {
         match self {
@@ -77,6 +80,7 @@ impl Fault {
             Fault::Halves(_) => "halves",
             Fault::MajorityRing => "majority-ring",
             Fault::OneWay(..) => "one-way",
+            Fault::PathLost(_) => "path-lost",
             Fault::Rough => "rough",
             Fault::HearsLate(..) => "hears-late",
             Fault::HeardLate(..) => "heard-late",
@@ -116,6 +120,7 @@ impl World {
         let may_start = match fault {
             Fault::Leave(host) | Fault::LostDisk(host) => self.can_spare(host),
             Fault::Restore { scope, hosts, .. } => self.can_restore(scope, hosts),
+            Fault::PathLost(_) => self.network.lock().networks > 1,
             _ => true,
         };
         if same || !may_start {
@@ -180,6 +185,10 @@ impl World {
             17 => Fault::Backup(self.draw_hosts()),
             18 => self.draw_restore(Scope::Minority),
             19 => self.draw_restore(Scope::Majority),
+            20 => {
+                let network = self.rng.index(2);
+                Fault::PathLost(PathLoss { network, host: self.rng.chance(500).then_some(host) })
+            }
             _ => self.draw_restore(Scope::All),
         }
     }
@@ -215,6 +224,7 @@ impl World {
                 self.sever(|from, to| is_cut(from.abs_diff(to)));
             }
             Fault::OneWay(from, to) => self.network.lock().sever(from, to),
+            Fault::PathLost(loss) => self.network.lock().path_loss = Some(loss),
             Fault::Rough => {
                 let (loss_per_mille, max_ms) = (self.rng.between(5, 200), scaled(self.rng.between(2, 40)));
                 let rough = PathQuality {
@@ -276,6 +286,7 @@ impl World {
                 }
                 self.client_path = PathQuality::GOOD;
             }
+            Fault::PathLost(_) => self.network.lock().path_loss = None,
             Fault::HearsLate(host, _) => self.delay_to(host, PathQuality::GOOD.delay_ms),
             Fault::HeardLate(host, _) => self.delay_from(host, PathQuality::GOOD.delay_ms),
             Fault::SlowDisk(host) => self.hosts[host].disk.set_health(Health::GOOD),

@@ -258,6 +258,7 @@ impl Host {
 
         let (stop, progress) = (watch::Sender::new(false), Progress::default());
         let timing = super::profile::timing();
+        let address = self.network.lock().advertised(self.index);
         let config = ProcessConfig {
             bootstrap,
             options: Options {
@@ -270,7 +271,7 @@ impl Host {
             },
             me: NewMember {
                 name: self.name(),
-                address: self.address.to_string(),
+                address,
                 software: env!("CARGO_PKG_VERSION").into(),
                 max_version: supported_version(),
             },

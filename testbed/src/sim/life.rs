@@ -75,6 +75,7 @@ pub struct Member {
     pub cluster: Cluster,
     pub mailboxes: Mailboxes,
     pub observe: Observe,
+    pub monitor: PeerMonitor,
     /// Handles join requests.
     pub join_server: JoinServer,
 }
@@ -163,7 +164,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
     };
     rpc.set_node_id(cluster.node());
     let NodeContext { cluster: own, worker: datapath, gateway: active, monitor, .. } = context.clone();
-    stats::register_handler(&rpc, own, datapath, active, monitor, mailboxes.clone());
+    stats::register_handler(&rpc, own, datapath, active, monitor.clone(), mailboxes.clone());
     tokio::spawn(dispatch::run(reports, mailboxes.clone(), observe.clone()));
     tokio::spawn(route(gateway));
     // A node that fails to start must still be able to leave.
@@ -184,7 +185,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
         Ok(_) => {
             let weak = cluster.downgrade();
             let join_server = JoinServer::new(peers, move || weak.upgrade(), move || clock.utc());
-            put(&progress.member, Member { cluster, mailboxes, observe, join_server });
+            put(&progress.member, Member { cluster, mailboxes, observe, monitor, join_server });
         }
         // The log was closed during start-up.
         Err(_) if *stop.borrow() => {}

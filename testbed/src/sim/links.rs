@@ -5,18 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use node::cluster::rpc::RpcTransport;
 use node::daemon::failover;
 use raft::pki::{Credentials, PkiError, Subject};
-use raft::state::NodeId;
+use raft::state::{NodeId, addresses};
 use raft::store::snapshot::SnapshotFile;
 use raft::store::{Peer, Vote};
 use raft::transport::{
-    Attachment, BoxFuture, Lane, Link, LinkError, LinkState, Links, PeerLink, PeerRpcHandler, Peers, Reply,
-    Request, Session,
+    Attachment, BoxFuture, Lane, Link, LinkError, LinkState, Links, PathState, PeerLink, PeerRpcHandler,
+    Peers, Reply, Request, Session,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -175,7 +176,8 @@ impl SimLinks {
             for (node, peer) in membership.iter().filter(|(node, _)| **node != me) {
                 if let Entry::Vacant(slot) = peers.entry(*node) {
                     let (state, since) = (LinkState::Down, Instant::now());
-                    slot.insert(PeerLink { state, since, address: peer.address.clone(), why: None });
+                    let address = addresses::first(&peer.address).to_owned();
+                    slot.insert(PeerLink { state, since, address, why: None });
                 }
             }
         });
@@ -189,7 +191,7 @@ impl SimLinks {
 impl Links for SimLinks {
     fn link(&self, node: NodeId, peer: &Peer, _: Lane) -> Option<Arc<dyn Link>> {
         let network = self.0.network.lock();
-        let to = network.host_at(&peer.address)?;
+        let to = network.host_at(addresses::first(&peer.address))?;
         let is_connected = network.nodes[to] == Some(node) && network.is_up(self.0.here, to);
         is_connected.then(|| Arc::new(SimLink { links: self.clone(), to }) as Arc<dyn Link>)
     }
@@ -263,5 +265,10 @@ impl failover::PeerLinks for SimLinks {
 
     fn session(&self, id: u64) -> Option<Arc<Session>> {
         self.0.network.lock().session(self.0.here, id)
+    }
+
+    fn set_paths(&self, _: NodeId, paths: &[(SocketAddr, PathState)]) {
+        let mut network = self.0.network.lock();
+        paths.iter().for_each(|&(address, state)| network.set_path_state(self.0.here, address, state));
     }
 }

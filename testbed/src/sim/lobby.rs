@@ -70,7 +70,7 @@ impl Lobby {
         let token = self.lock().token.clone()?;
         let key = uninitialized.joining_key(&token.ca_fingerprint).expect("store the joining key");
         let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
-        let from = me.address.parse().expect("machines have addresses");
+        let from = raft::state::addresses::first(&me.address).parse().expect("machines have addresses");
         self.lock().pending.push_back((theirs, from));
         let applicant = Applicant { me, key: &key, token: &token };
         // On any error, the administrator retries.

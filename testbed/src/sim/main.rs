@@ -25,6 +25,7 @@ mod life;
 mod links;
 mod lobby;
 mod network;
+mod paths;
 mod profile;
 mod restore;
 mod rng;

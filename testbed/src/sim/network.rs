@@ -14,10 +14,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
 use raft::pki::Subject;
-use raft::state::NodeId;
-use raft::transport::{Attachment, LinkState, Session};
+use raft::state::{NodeId, addresses};
+use raft::transport::{Attachment, LinkState, PathState, Session};
 
 use super::links::{SimRequest, SimResponse};
+use super::paths::{self, PathLoss};
 use super::profile::scaled;
 use super::rng::SimRng;
 
@@ -105,6 +106,10 @@ pub enum Delivery {
 /// The connection that one machine has dialled to another.
 struct Connection {
     state: LinkState,
+    /// The network that carries it.
+    network: usize,
+    /// What the dialling node's heartbeats say about each network.
+    reported: [PathState; 2],
     session: Option<Arc<Session>>,
     silent_since: Option<u64>,
     redial_at: u64,
@@ -120,7 +125,11 @@ pub struct Network {
     pub nodes: Vec<Option<NodeId>>,
     members: Vec<Option<(Subject, Attachment)>>,
     pub paths: Vec<Vec<PathQuality>>,
+    /// Each machine's address on the first network.
     pub addresses: Vec<SocketAddr>,
+    /// The number of networks between the machines: one or two.
+    pub networks: usize,
+    pub path_loss: Option<PathLoss>,
     /// Datagrams between nodes that the checker has not seen yet.
     pub tapped: Vec<Vec<u8>>,
     connections: Vec<Vec<Connection>>,
@@ -135,10 +144,11 @@ pub struct Network {
 pub struct SharedNetwork(Arc<Mutex<Network>>);
 
 impl SharedNetwork {
-    pub fn new(seed: u64, addresses: Vec<SocketAddr>) -> SharedNetwork {
-        let hosts = addresses.len();
+    pub fn new(seed: u64, hosts: usize, networks: usize) -> SharedNetwork {
         let connection = || Connection {
             state: LinkState::Down,
+            network: 0,
+            reported: Default::default(),
             session: None,
             silent_since: None,
             redial_at: 0,
@@ -151,7 +161,9 @@ impl SharedNetwork {
             nodes: vec![None; hosts],
             members: vec![None; hosts],
             paths: vec![vec![PathQuality::GOOD; hosts]; hosts],
-            addresses,
+            addresses: (0..hosts).map(|host| paths::address(host, 0)).collect(),
+            networks,
+            path_loss: None,
             connections: (0..hosts).map(|_| (0..hosts).map(|_| connection()).collect()).collect(),
             inboxes: (0..hosts).map(|_| BTreeMap::new()).collect(),
             sessions: BTreeMap::new(),
@@ -172,6 +184,33 @@ impl Network {
         self.addresses.iter().position(|known| *known == address)
     }
 
+    /// Returns the `advertise` setting of `host`.
+    pub fn advertised(&self, host: Host) -> String {
+        addresses::join(&(0..self.networks).map(|network| paths::address(host, network)).collect::<Vec<_>>())
+    }
+
+    /// Returns the machine and the network of an address.
+    fn locate(&self, address: SocketAddr) -> Option<(Host, usize)> {
+        let mut all =
+            (0..self.states.len()).flat_map(|host| (0..self.networks).map(move |network| (host, network)));
+        all.find(|&(host, network)| paths::address(host, network) == address)
+    }
+
+    fn is_lost(&self, network: usize, from: Host, to: Host) -> bool {
+        self.path_loss.is_some_and(|loss| loss.separates(network, from, to))
+    }
+
+    /// Records what the heartbeats of `from` say about `address`. A connection on a path that gets worse is redialled.
+    pub fn set_path_state(&mut self, from: Host, address: SocketAddr, state: PathState) {
+        let Some((to, network)) = self.locate(address) else { return };
+        let connection = &mut self.connections[from][to];
+        let is_worse = state > std::mem::replace(&mut connection.reported[network], state);
+        if is_worse && connection.network == network && connection.state == LinkState::Up {
+            self.change(from, to, LinkState::Down, None);
+            self.connections[from][to].redial_at = self.now;
+        }
+    }
+
     /// Resets all paths between machines.
     pub fn heal(&mut self) {
         self.paths.iter_mut().flatten().for_each(|path| *path = PathQuality::GOOD);
@@ -181,12 +220,15 @@ impl Network {
     pub fn is_healthy(&self) -> bool {
         self.states.iter().all(|status| *status == HostState::Running)
             && self.nodes.iter().all(Option::is_some)
+            && self.path_loss.is_none()
             && self.paths.iter().flatten().all(|path| *path == PathQuality::GOOD)
     }
 
     /// Returns whether `from` has a connection to `to`, without loss or delay.
     pub fn is_good(&self, from: Host, to: Host) -> bool {
-        self.is_up(from, to) && self.paths[from][to] == PathQuality::GOOD
+        self.is_up(from, to)
+            && self.paths[from][to] == PathQuality::GOOD
+            && !self.is_lost(self.connections[from][to].network, from, to)
     }
 
     /// Returns which machines have a process, running or suspended, and so still have their volatile state.
@@ -211,8 +253,10 @@ impl Network {
 
     /// Sends a datagram from one node to another.
     pub fn frame(&mut self, from: Host, to: SocketAddr, octets: Vec<u8>) {
-        let Some(host) = self.addresses.iter().position(|address| *address == to) else { return };
-        let (path, from) = (self.paths[from][host], self.addresses[from]);
+        let Some((host, network)) = self.locate(to) else { return };
+        let mut path = self.paths[from][host];
+        path.severed |= self.is_lost(network, from, host);
+        let from = paths::address(from, network);
         self.datagram(path, host, || Delivery::Frame { from, octets: octets.clone() });
         self.tapped.push(octets);
     }
@@ -239,7 +283,7 @@ impl Network {
     pub fn message(&mut self, dialler: Host, accepter: Host, to: Host, delivery: Delivery) {
         let from = if to == dialler { accepter } else { dialler };
         let path = self.paths[from][to];
-        if path.severed {
+        if path.severed || self.is_lost(self.connections[dialler][accepter].network, from, to) {
             self.connections[dialler][accepter].held.push_back((to, delivery));
             return;
         }
@@ -313,7 +357,17 @@ impl Network {
     }
 
     fn update_connection(&mut self, from: Host, to: Host) {
-        let reached = !self.paths[from][to].severed && !self.paths[to][from].severed;
+        let working = (0..self.networks).filter(|network| !self.is_lost(*network, from, to));
+        let (all_work, dialled) = {
+            let reported = self.connections[from][to].reported;
+            (working.clone().count() == self.networks, working.min_by_key(|network| reported[*network]))
+        };
+        if let Some(network) = dialled.filter(|_| !self.is_up(from, to)) {
+            self.connections[from][to].network = network;
+        }
+        let reached = !self.paths[from][to].severed
+            && !self.paths[to][from].severed
+            && !self.is_lost(self.connections[from][to].network, from, to);
         let (now, status) = (self.now, self.states[to]);
         let responds = reached && status == HostState::Running;
         if self.is_up(from, to) && responds && now.is_multiple_of(MEMBERSHIP_CHECK_MS) {
@@ -334,7 +388,7 @@ impl Network {
                     held.into_iter().for_each(|(to, delivery)| self.put(due, to, delivery));
                 }
             } else if refused || now - *connection.silent_since.get_or_insert(now) >= scaled(DEAD_AFTER_MS) {
-                let state = if refused { LinkState::Refused } else { LinkState::Down };
+                let state = if refused && all_work { LinkState::Refused } else { LinkState::Down };
                 self.change(from, to, state, None);
             }
         } else if now >= connection.redial_at {
@@ -350,7 +404,7 @@ impl Network {
                         }
                     }
                 }
-                HostState::NoProcess if reached && !is_known => {
+                HostState::NoProcess if reached && all_work && !is_known => {
                     self.change(from, to, LinkState::Refused, None);
                 }
                 _ => {}

@@ -10,7 +10,7 @@
 
 use std::collections::btree_map::OccupiedEntry;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crypto::Secret;
@@ -81,8 +81,7 @@ impl World {
     pub fn new(seed: u64, dir: &Path, verbose: bool) -> World {
         let mut rng = SimRng::derive(seed, "world");
         let machines = [3, 3, 3, 4, 5][rng.index(5)];
-        let address = |index: usize| SocketAddr::from((Ipv4Addr::new(198, 18, 0, 11 + index as u8), 7_400));
-        let network = SharedNetwork::new(seed, (0..machines).map(address).collect());
+        let network = SharedNetwork::new(seed, machines, 1 + SimRng::derive(seed, "paths").index(2));
         let (checker, lobby) = (checker::SharedChecker::default(), Lobby::default());
         let hosts = (0..machines).map(|index| {
             let disk = Disk::new(SimRng::derive(seed, &format!("disk {index}")), checker.clone());
@@ -143,6 +142,7 @@ impl World {
         self.run_until(before_backup, |_| false);
         self.back_up(Hosts::first(self.hosts.len()));
         self.run_until(WARM_UP_MS - before_backup, |_| false);
+        self.check_path_loss();
         let end = self.now + if self.inject_self_test_restore() { 0 } else { storm_ms };
         self.next_fault = self.now;
         while self.now < end && !self.has_violation() {
@@ -484,7 +484,7 @@ impl World {
         self.hosts.iter().enumerate().filter_map(|(index, host)| Some((index, host.member()?)))
     }
 
-    fn propose(&self, command: Command) {
+    pub fn propose(&self, command: Command) {
         let Some((host, member)) = self.members().next() else { return };
         self.hosts[host].spawn(self.now, async move {
             // Callers retry if they need the result.

@@ -232,6 +232,7 @@ impl World {
             namespace: self.gateway.clone(),
             name: "edge-1".into(),
             advertise: NODE,
+            second_path: None,
             steering: "announce",
             profile: "ci",
             own_clock: false,

@@ -34,6 +34,8 @@ pub struct Machine {
     pub name: String,
     /// The address at which other nodes reach this one.
     pub advertise: Ipv4Addr,
+    /// Its address on a second path between the nodes, if there is one.
+    pub second_path: Option<Ipv4Addr>,
     pub steering: &'static str,
     /// The `[timing]` profile.
     pub profile: &'static str,
@@ -383,9 +385,13 @@ fn node_toml(machine: &Machine) -> String {
     let everywhere = std::env::var("PONTOON_WORKERS").ok().filter(|_| machine.build != Build::Released);
     let workers = machine.workers.map(|workers| workers.to_string()).or(everywhere);
     let workers = workers.map(|workers| format!("workers   = {workers}\n")).unwrap_or_default();
+    let advertise = match machine.second_path {
+        None => format!(r#""{advertise}:7400""#),
+        Some(second) => format!(r#"["{advertise}:7400", "{second}:7400"]"#),
+    };
     format!(
         r#"name      = "{name}"
-advertise = "{advertise}:7400"
+advertise = {advertise}
 data_dir  = "{dir}/data"
 {workers}
 [control]

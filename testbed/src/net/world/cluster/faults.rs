@@ -98,7 +98,12 @@ impl Cluster {
 
     /// Takes a machine's links to some networks up or down. The node still counts as present.
     pub fn set_links(&self, edge: Edge, nets: &[Net], plugged: bool) -> Result {
-        nets.iter().try_for_each(|&net| self.fabric.set_link(&Port::new(net, &edge.to_string()), plugged))
+        let mut ports = nets.iter().flat_map(|&net| self.ports_on(net, edge));
+        ports.try_for_each(|port| self.fabric.set_link(&port, plugged))
+    }
+
+    fn ports_on(&self, net: Net, edge: Edge) -> Vec<Port> {
+        if net == Net::Link { self.link_ports(edge) } else { vec![Port::new(net, &edge.to_string())] }
     }
 
     /// Partitions `island` from the other nodes on the link network, in both directions, until `heal`. The smaller side
@@ -113,7 +118,7 @@ impl Cluster {
     /// Drops all link traffic from the first node of each pair to the second, until `heal`. Nodes in `lost` count as
     /// absent.
     pub fn sever(&mut self, paths: &[(Edge, Edge)], lost: &[Edge]) -> Result {
-        let paths: Vec<_> = paths.iter().map(|&(from, to)| (on_link(from), on_link(to))).collect();
+        let paths: Vec<_> = paths.iter().flat_map(|&(from, to)| self.link_pairs(from, to)).collect();
         self.fabric.cut_paths(&paths)?;
         self.absent.extend(lost);
         Ok(())
@@ -123,9 +128,8 @@ impl Cluster {
     pub fn drop_datagrams_to(&mut self, edge: Edge) -> Result {
         let impairment = Impairment { cut_datagrams: true, ..Impairment::default() };
         let others = self.edges().filter(|other| *other != edge);
-        self.fabric.impair_paths(
-            &others.map(|other| (on_link(other), on_link(edge), impairment)).collect::<Vec<_>>(),
-        )?;
+        let pairs = others.flat_map(|other| self.link_pairs(other, edge));
+        self.fabric.impair_paths(&pairs.map(|(from, to)| (from, to, impairment)).collect::<Vec<_>>())?;
         self.absent.insert(edge);
         Ok(())
     }
@@ -134,7 +138,7 @@ impl Cluster {
     pub fn impair(&self, impairment: Impairment) -> Result {
         let mut paths = Vec::new();
         for net in IMPAIRED_NETS {
-            let nodes = self.edges().map(|edge| Port::new(net, &edge.to_string()));
+            let nodes = self.edges().flat_map(|edge| self.ports_on(net, edge));
             let client = (net == Net::Outside).then(|| Port::new(net, "client"));
             let ports: Vec<Port> = nodes.chain(client).collect();
             for (from, to) in ports.iter().flat_map(|from| ports.iter().map(move |to| (from, to))) {

@@ -14,6 +14,7 @@
 
 mod faults;
 mod forwarding;
+pub mod paths;
 pub mod restore;
 
 use std::collections::BTreeSet;
@@ -65,6 +66,8 @@ pub struct ClusterSpec {
     pub steering: &'static str,
     /// The `[timing]` profile.
     pub profile: &'static str,
+    /// Whether the nodes advertise a second path; see `paths`.
+    pub second_path: bool,
     /// Whether the client is behind a NAT; see `nat`.
     pub nat: bool,
     /// The seed for an impaired fabric, if one is wanted.
@@ -85,6 +88,7 @@ impl Default for ClusterSpec {
             members: None,
             steering: "announce",
             profile: "lan",
+            second_path: false,
             nat: false,
             impairment_seed: None,
             own_clocks: false,
@@ -171,6 +175,7 @@ pub struct Cluster {
     pub server: Netns,
     machines: Vec<Arc<Netns>>,
     pub fabric: Fabric,
+    second_path: bool,
     dir: PathBuf,
 }
 
@@ -204,8 +209,10 @@ impl Cluster {
         server.ip(&format!("-6 route add default via {}", site.at6(INSIDE6)))?;
         let _web = Server::start(&server, http::PORT)?;
         let _echo = Echo::start(&server)?;
+        let second_path = spec.second_path;
         let (nodes, machines, absent) = (Vec::new(), Vec::new(), BTreeSet::new());
-        let mut cluster = Cluster { _web, _echo, nodes, absent, client, nat, server, machines, fabric, dir };
+        let mut cluster =
+            Cluster { _web, _echo, nodes, absent, client, nat, server, machines, fabric, second_path, dir };
         for edge in (0..spec.nodes).map(Edge) {
             cluster.add(edge, spec)?;
         }
@@ -233,11 +240,13 @@ impl Cluster {
         ] {
             machine.sysctl(key, value)?;
         }
+        let second_path = spec.second_path.then(|| self.add_second_path(edge, &machine)).transpose()?;
         self.nodes.push(Pontoon::on(Machine {
             namespace: machine.clone(),
             dir: self.dir.join(&name),
             name,
             advertise: edge.link(),
+            second_path,
             steering: spec.steering,
             profile: spec.profile,
             own_clock: spec.own_clocks,
