@@ -151,6 +151,11 @@ impl RaftNode {
         let _ = self.raft.trigger().reset_backoff([node.0]).await;
     }
 
+    /// Sends a heartbeat now. Does nothing if this node is not the leader, or Raft has stopped.
+    pub async fn send_heartbeat(&self) {
+        let _ = self.raft.trigger().heartbeat().await;
+    }
+
     pub fn recovered(&self, timeout: Option<Duration>) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move { self.raft.wait_for_recovery(timeout).await.map(drop).map_err(wait_error) })
     }

@@ -42,4 +42,8 @@ impl Handler for Inner {
     fn reachable_again(&self, node: NodeId) -> BoxFuture<'_, ()> {
         Box::pin(self.raft.reset_backoff(node))
     }
+
+    fn send_heartbeat(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.raft.send_heartbeat())
+    }
 }

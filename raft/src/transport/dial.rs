@@ -148,6 +148,10 @@ async fn run_connection(shared: &LinksContext, lanes: &Lanes, lane: Lane, connec
         tracing::info!(node = %lanes.node, peer = %lanes.peer, %address, "link up");
         shared.peer_table.set(lanes.node, LinkState::Up, None);
         lanes.nudge();
+        // A switch of paths uses up much of a leader's lease, so do not wait for the next periodic heartbeat.
+        if let Some(cluster) = shared.cluster().filter(|_| addresses::parse(&lanes.peer.address).len() > 1) {
+            tokio::spawn(async move { cluster.send_heartbeat().await });
+        }
     }
     if lane == Lane::Append {
         shared.notify_reachable(lanes.node);

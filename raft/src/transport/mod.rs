@@ -96,6 +96,9 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Resumes replication to `node` at once, because a connection to it is up again.
     fn reachable_again(&self, node: NodeId) -> BoxFuture<'_, ()>;
+
+    /// Sends a heartbeat to all members at once, if this node is the leader.
+    fn send_heartbeat(&self) -> BoxFuture<'_, ()>;
 }
 
 /// The context that the links need from the local member.
