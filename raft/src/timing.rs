@@ -56,7 +56,15 @@ pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1_000 / LINK_RATE_MIN)
 }
 
+/// The lowest timeout of a heartbeat: twice the round trip to a distant witness.
+const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+
 impl Timing {
+    /// Returns the time for which the leader waits for the response to a heartbeat.
+    pub fn heartbeat_timeout(&self) -> Duration {
+        self.heartbeat.max(HEARTBEAT_TIMEOUT_MIN)
+    }
+
     /// Returns the time that a member may take to store and apply an entry before it stops counting as a replica.
     pub fn lag_max(&self) -> Duration {
         self.proposal / 2
@@ -83,6 +91,7 @@ mod tests {
                 "{}: an election must not count as lag",
                 timing.profile
             );
+            assert!(2 * timing.heartbeat_timeout() < timing.election_max, "{}", timing.profile);
             assert!(timing.proposal > 4 * timing.election_max, "{}", timing.profile);
         }
     }

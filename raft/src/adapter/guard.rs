@@ -9,6 +9,7 @@ use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 
 use super::campaign_holdoff::CampaignHoldoff;
+use super::voter_logs::VoterLogs;
 use super::{Raft, TypeConfig, serve, vote};
 use crate::continuity::Continuity;
 use crate::store::Vote;
@@ -18,12 +19,18 @@ pub(super) struct ContinuityGuard {
     pub continuity: Arc<Continuity>,
     /// Set once openraft has started.
     pub metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
+    pub voter_logs: VoterLogs,
     started: Instant,
 }
 
 impl ContinuityGuard {
     pub fn new(continuity: Arc<Continuity>) -> Arc<ContinuityGuard> {
-        Arc::new(ContinuityGuard { continuity, metrics: OnceLock::new(), started: Instant::now() })
+        Arc::new(ContinuityGuard {
+            continuity,
+            metrics: OnceLock::new(),
+            voter_logs: VoterLogs::default(),
+            started: Instant::now(),
+        })
     }
 
     /// Returns the proof for an append that is sent now under the vote `leader`.
@@ -38,7 +45,9 @@ impl ContinuityGuard {
                 return Some(sent);
             }
             // Measured after `sent`, so the result is never too late.
-            sent.checked_sub(metrics.last_quorum_acked?.elapsed())
+            let acked = sent.checked_sub(metrics.last_quorum_acked?.elapsed())?;
+            let assumed = self.voter_logs.answered_at().map(|at| at.duration_since(self.started));
+            (Some(acked) > assumed).then_some(acked)
         });
         let micros = |time: std::time::Duration| time.as_micros() as u64;
         LeaderProof {

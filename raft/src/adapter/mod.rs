@@ -9,10 +9,12 @@
 
 mod campaign_holdoff;
 mod guard;
+mod heartbeat;
 mod log;
 mod machine;
 mod network;
 mod node;
+mod voter_logs;
 
 #[cfg(test)]
 mod conformance;
@@ -92,7 +94,9 @@ pub fn config(cluster: &str, timing: &Timing, may_campaign: bool) -> Result<Arc<
     let millis = |duration: std::time::Duration| duration.as_millis() as u64;
     let config = Config {
         cluster_name: cluster.to_owned(),
-        heartbeat_interval: millis(timing.heartbeat),
+        // openraft uses this interval as the timeout too; see `heartbeat`.
+        heartbeat_interval: millis(timing.heartbeat_timeout()),
+        enable_heartbeat: !heartbeat::needs_ticker(timing),
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),

@@ -24,7 +24,7 @@ use crate::continuity::NOT_VERIFIED;
 use crate::state::NodeId;
 use crate::store::Peer;
 use crate::store::snapshot::SnapshotFile;
-use crate::transport::{Append, Lane, Link, LinkError, Links, Reply, Request};
+use crate::transport::{Append, Appended, Lane, Link, LinkError, Links, Reply, Request};
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
@@ -116,6 +116,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         // openraft allows only one heartbeat interval, which a remote flush may exceed.
         let timeout = if self.lane == Lane::Append { self.append_timeout } else { option.hard_ttl() };
         let append = Append { proof: Some(self.guard.proof(vote(&request.vote))), ..append(request) };
+        if self.lane == Lane::Append
+            && let Some(known) = self.guard.voter_logs.known_part(self.to, &append)
+        {
+            return Ok(or_appended(Appended::Part(Some(known))));
+        }
         let timeout =
             timeout + crate::timing::transfer_time(append.entries.iter().map(|it| it.weight()).sum());
         match self.call(self.lane, Request::Append(append), timeout).await? {
@@ -133,7 +138,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Err(not_a_candidate());
         }
         match self.call(Lane::Urgent, Request::Vote(request_vote(&request)), option.hard_ttl()).await? {
-            Reply::Vote(answer) => Ok(or_vote_reply(answer)),
+            Reply::Vote(answer) => {
+                self.guard.voter_logs.record(self.to, &request_vote(&request), &answer);
+                Ok(or_vote_reply(answer))
+            }
             _ => Err(wrong_response()),
         }
     }

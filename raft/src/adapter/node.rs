@@ -16,6 +16,7 @@ use openraft::{ChangeMembers, Instant, ServerState};
 
 use super::campaign_holdoff::CampaignHoldoff;
 use super::guard::ContinuityGuard;
+use super::heartbeat::HeartbeatTicker;
 use super::{
     Answer, Log, Network, Proposal, Raft, StateMachine, TypeConfig, config, log_id, or_log_id, or_meta,
     or_vote, vote,
@@ -33,6 +34,7 @@ pub struct RaftNode {
     pub(super) raft: Raft,
     holdoff: CampaignHoldoff,
     guard: Arc<ContinuityGuard>,
+    _heartbeats: Option<HeartbeatTicker>,
 }
 
 impl RaftNode {
@@ -48,12 +50,13 @@ impl RaftNode {
             (identity.node.0, config(&identity.cluster_name, timing, continuity.may_campaign()));
         let guard = ContinuityGuard::new(continuity);
         let network = Network::new(links, guard.clone(), timing.proposal);
-        let holdoff = CampaignHoldoff::new(timing.heartbeat);
+        let (holdoff, timing) = (CampaignHoldoff::new(timing.heartbeat), *timing);
         Box::pin(async move {
             let raft = Raft::new(node, config?, network, Log::new(log), machine).await;
             let raft = raft.map_err(|error| error.to_string())?;
             guard.metrics.get_or_init(|| raft.metrics());
-            Ok(RaftNode { raft, holdoff, guard })
+            let _heartbeats = HeartbeatTicker::start(&raft, &timing);
+            Ok(RaftNode { raft, holdoff, guard, _heartbeats })
         })
     }
 
