@@ -124,11 +124,8 @@ async fn track_membership(
         for member in inner.published.state().members().iter() {
             membership.insert(member.id, Peer { name: member.name.clone(), address: member.address.clone() });
         }
-        inner.membership.send_if_modified(|known| {
-            let news = **known != membership;
-            *known = Arc::new(membership);
-            news
-        });
+        // Notify even if the map is the same: a snapshot may show that a connected node was removed long ago.
+        inner.membership.send_replace(Arc::new(membership));
         drop(inner);
         let alive = tokio::select! {
             changed = members.changed() => changed.is_ok(),

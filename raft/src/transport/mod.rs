@@ -124,17 +124,23 @@ impl Attachment {
             }
             None => {}
         }
+        if self.is_removed(subject.node) {
+            return Err((LinkRefusal::NotMember, format!("node {} {REMOVED}", subject.node)));
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node knows that `node` is no longer a member.
+    fn is_removed(&self, node: NodeId) -> bool {
+        let state = self.cluster.upgrade().map(|cluster| cluster.state()).unwrap_or_default();
         // A node that has just joined learns the membership from its peers, so it accepts all of them.
         let membership = self.membership.borrow();
-        if membership.contains_key(&subject.node) || !membership.contains_key(&self.node) {
-            return Ok(());
+        if membership.contains_key(&node) || !membership.contains_key(&self.node) {
+            return false;
         }
         // A node id is the log index of the join, and this node has not applied that far. The peer may be the leader by
         // now, and thus the only source of that entry.
-        if subject.node.0 > state.applied() {
-            return Ok(());
-        }
-        Err((LinkRefusal::NotMember, format!("node {} {REMOVED}", subject.node)))
+        node.0 <= state.applied() && state.members().get(node).is_none()
     }
 }
 

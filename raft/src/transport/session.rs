@@ -92,6 +92,13 @@ impl Sessions {
         }
     }
 
+    /// Drops the inbound sessions of the nodes that `keep` rejects, including nodes that were never dialled.
+    pub fn retain_inbound(&self, keep: impl Fn(&NodeId) -> bool) {
+        let mut table = self.table();
+        table.order.retain(|node, _| keep(node));
+        table.from.retain(|_, session| keep(&session.node));
+    }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         // The table stays usable even if a change was interrupted by a panic.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)

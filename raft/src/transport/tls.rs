@@ -50,7 +50,7 @@ pub const ALPN_JOIN: &[u8] = b"pontoon-join/1";
 pub const VERSION: u32 = 1;
 
 /// The exporter label for datagram keys (RFC 8446, 7.5).
-const EXPORTER_LABEL: &[u8] = b"EXPORTER-pontoon-datagrams";
+pub(super) const EXPORTER_LABEL: &[u8] = b"EXPORTER-pontoon-datagrams";
 
 /// A handler that maps the sender and payload of an RPC to its response. The payloads are opaque to this crate.
 pub type PeerRpcHandler = Arc<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
@@ -327,7 +327,9 @@ impl LinksContext {
         let is_future_member =
             |node: &NodeId| node.0 > state.applied() || state.members().get(*node).is_some();
         let MemberState { accepted, peers, .. } = &mut *member_state;
-        accepted.retain(|(node, _), _| stays(node) || is_future_member(node) && !peers.contains_key(node));
+        let is_admitted = |node: &NodeId| stays(node) || is_future_member(node) && !peers.contains_key(node);
+        accepted.retain(|(node, _), _| is_admitted(node));
+        self.sessions.retain_inbound(is_admitted);
         for (node, _) in member_state.peers.extract_if(.., |node, _| !stays(node)) {
             tracing::info!(%node, "member removed; closing its links");
             self.peer_table.remove(node);
@@ -430,7 +432,11 @@ impl LinksContext {
     ) -> Option<oneshot::Receiver<()>> {
         let (end, ended) = oneshot::channel();
         let mut member_state = self.member_state();
-        member_state.attachment.as_ref()?;
+        // The node may have been removed during its handshake, after `reconcile` closed its other connections.
+        if member_state.attachment.as_ref()?.is_removed(node) {
+            self.sessions.forget(node);
+            return None;
+        }
         member_state.accepted.insert((node, lane), Accepted { end, addresses });
         if let Some(dialled) = member_state.peers.get(&node) {
             dialled.lanes.nudge();

@@ -7,7 +7,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::super::frame::{self, GREETING_LEN_MAX};
 use super::super::message::{Body, Empty, Frame, Hello, Welcome};
-use super::super::tls::{ALPN_MEMBER, VERSION};
+use super::super::tls::{ALPN_MEMBER, EXPORTER_LABEL, VERSION};
 use super::*;
 
 /// Connects with `credentials` and sends `hello`. Returns the stream and the response.
@@ -68,6 +68,33 @@ fn membership_change_disconnects_removed_but_not_future_members() {
             }
             assert_eq!(answers == 20, served, "after the membership with node {named}");
         }
+        one.stop().await;
+    });
+}
+
+/// A node that has just joined accepts every certificate of its cluster, and never dials a member that was removed.
+#[test]
+fn new_node_drops_session_of_member_removed_before_it_joined() {
+    run(async {
+        let one = TestCluster::start(1).await;
+        for version in 0..8 {
+            one.first().propose(rotate(version)).await.unwrap();
+        }
+        let (links, removed) = (one.links(1), credentials(&one.ca, CLUSTER, 7));
+        let (memberships, membership) = tokio::sync::watch::channel(Arc::default());
+        links.attach(Attachment { id: CLUSTER, node: NodeId(1), membership, cluster: one.first().handler() });
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let urgent = Hello { lane: Lane::Urgent.number(), ..hello(7, 1) };
+        let (mut stream, _) = connect_as(links, 1, &removed, urgent).await.unwrap();
+        assert!(is_served(&mut stream).await);
+        let context = [7_u64, 1].map(u64::to_be_bytes).concat();
+        let exported = stream.get_ref().1.export_keying_material([0; 40], EXPORTER_LABEL, Some(&context));
+        let id = Session::new(NodeId(7), &exported.unwrap()).id;
+        assert!(links.session(id).is_some());
+
+        memberships.send_replace(Arc::new([1, 5].map(|id| (NodeId(id), peer(id, loopback()))).into()));
+        eventually("the membership is applied", || one.state(1, 5).is_some()).await;
+        assert!(links.session(id).is_none());
         one.stop().await;
     });
 }
