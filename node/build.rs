@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "mac_addresses.proto",
         "migration.proto",
         "session_timeout.proto",
+        "silence.proto",
         "stats.proto",
     ];
     let descriptors = protox::compile(files, ["proto"])?;

@@ -80,6 +80,7 @@ pub(crate) async fn member_with(
         links: Arc::new(TlsLinks::bind("127.0.0.1:0".parse().unwrap(), &raft::timing::CI).await.unwrap()),
         timing: Timing::CI,
         balance_by_load: true,
+        witness: false,
     };
     member::start(context.clone(), me, mailboxes.clone(), FilterHandle::new().0, wires, stop.subscribe())
         .await

@@ -105,6 +105,7 @@ fn joins() -> Vec<Sample> {
         software: "0.1.0".into(),
         max_version: 1,
         public_key: NodeKey::generate().expect("a key").public().as_bytes().to_vec(),
+        witness: false,
     };
     let refused = message::Refused { kind: message::RefusalKind::Later as u32, why: "not yet".into() };
     let answer = message::Response { outcome: Some(message::Outcome::Refused(refused)) };

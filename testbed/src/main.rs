@@ -102,6 +102,9 @@ enum Command {
         rounds: usize,
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
         nodes: u8,
+        /// Make the last node a witness
+        #[arg(long)]
+        witness: bool,
         /// Additional load: steady, storm, fast, tiny, moves or idle; chosen by the seed by default
         #[arg(long, value_parser = load)]
         load: Option<chaos::Load>,
@@ -179,10 +182,10 @@ fn run(command: Command) -> Result<bool> {
         }
         Command::Mutate => mutants::run().map(|()| true),
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),
-        Command::Chaos { names, seed, rounds, nodes, load, built } => {
+        Command::Chaos { names, seed, rounds, nodes, witness, load, built } => {
             let seed = seed.unwrap_or_else(testbed::support::now_us);
             let drawn = chaos::Plan::from_seed(nodes.into(), seed, rounds, &parse_faults(&names)?);
-            run_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), ..drawn }, built)
+            run_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), witness, ..drawn }, built)
         }
         Command::Compose { act: action } => run_compose(action).map(|()| true),
         Command::PackageDeb => package::deb().map(|()| true),

@@ -4,10 +4,12 @@
 //! lower-case hex, and times are RFC 3339 in UTC. `Document` prepends `"schema": 1`.
 
 mod config;
+mod membership;
 mod sas;
 mod text;
 
 pub use config::*;
+pub use membership::*;
 pub use sas::*;
 pub use text::{headline, variant_name};
 
@@ -48,6 +50,9 @@ pub struct Status {
     pub config_revision: u64,
     pub last_handover: Option<Handover>,
     pub health: Vec<Health>,
+    /// True if this node is configured as a witness.
+    #[serde(default)]
+    pub witness: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +60,8 @@ pub struct Quorum {
     pub voters: u32,
     /// Voters that are up, this node included.
     pub up: u32,
-    /// Number of additional voter failures that the cluster tolerates: `up - lagging - majority`, at least 0.
+    /// Number of additional voter failures that the cluster tolerates: `up - lagging - majority`, at least 0, and
+    /// less than the number of gateways among those voters.
     pub spare: u32,
     /// True if a majority is up.
     pub has_quorum: bool,
@@ -76,6 +82,11 @@ impl Quorum {
         let spare = Quorum::of(self.voters, self.up.saturating_sub(lagging)).spare;
         Quorum { spare, lagging, ..self }
     }
+
+    /// Returns this quorum if `gateways` of its replicating voters are not witnesses. One of them must remain.
+    pub fn with_gateways(self, gateways: u32) -> Quorum {
+        Quorum { spare: self.spare.min(gateways.saturating_sub(1)), ..self }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -91,6 +102,8 @@ pub struct NodeStatus {
     pub applied: Option<u64>,
     /// Digest of the replicated state at `applied`, in lower-case hex.
     pub digest: Option<String>,
+    #[serde(default)]
+    pub witness: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +182,8 @@ pub struct Member {
     pub replicating: Option<bool>,
     /// Progress of the snapshot that the member is receiving.
     pub snapshot: Option<SnapshotProgress>,
+    #[serde(default)]
+    pub witness: bool,
 }
 
 /// One `advertise` address of a member.
@@ -245,61 +260,6 @@ pub enum SegmentState {
 }
 
 // ------------------------------------------------------------------------------------------------------ drain
-
-/// The result of `token create`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct TokenCreated {
-    pub token: String,
-    pub uses: u32,
-    /// The role of nodes that join with this token.
-    pub role: Vote,
-    /// RFC 3339.
-    pub expires_at: String,
-    /// The address of the node that created the token, for use with `join`.
-    pub address: String,
-}
-
-/// The result of `join`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Joined {
-    pub cluster: String,
-    pub node: String,
-    pub id: u64,
-    /// False if the node was already a member.
-    pub joined: bool,
-}
-
-/// The progress of a joining node.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct JoinProgress {
-    pub applied: Option<u64>,
-    pub vote: Option<Vote>,
-    /// True once the node has its intended role.
-    pub caught_up: bool,
-    /// Number of committed entries not yet applied; `None` until the leader has contacted the node.
-    pub behind: Option<u64>,
-    /// Progress of the snapshot that the node is receiving.
-    pub snapshot: Option<SnapshotProgress>,
-}
-
-/// The result of `members remove`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Removed {
-    pub node: String,
-    pub id: u64,
-}
-
-/// The result of `leave`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Left {
-    pub node: String,
-    /// The cluster that the node left; `None` if it was not a member.
-    pub cluster: Option<String>,
-    /// Number of remaining voters; 0 if unknown because the node had already been removed.
-    pub voters: u32,
-    /// Number of voter failures that the remaining cluster tolerates.
-    pub spare: u32,
-}
 
 /// The result of `drain`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! `pontoon doctor`: checks the host requirements. Each line is ok, a warning or a failure, with a suggested fix.
 //!
 //! It changes nothing and needs no daemon. It checks the devices and directories named in `node.toml`, or the defaults
-//! if there is no such file.
+//! if there is no such file. A witness needs only its data directory.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -72,21 +72,27 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
         config.as_ref().map_or(&context.global.socket, |config| &config.control_socket),
     )
     .is_ok();
+    let data_dir = config.as_ref().map_or(Path::new(DEFAULT_DATA_DIR), |config| &config.data_dir);
+    if config.as_ref().is_some_and(NodeConfig::is_witness) {
+        checks.push(ok("role", "a witness needs no TUN device, capabilities or kernel settings"));
+        checks.push(fsync(data_dir));
+        return report(checks, args, context);
+    }
     checks.push(tun());
     checks.extend(requirements::capabilities().into_iter().map(|it| required("capabilities", it)));
     checks.push(raw_esp());
     checks.extend([500, 4500].map(|port| udp_port(port, running)));
     checks.extend(config.iter().flat_map(|config| advertise(config.advertise.all())));
-    let data_dir = config.as_ref().map_or(Path::new(DEFAULT_DATA_DIR), |config| &config.data_dir);
     checks.push(fsync(data_dir));
-    let devices = config
-        .as_ref()
-        .map_or_else(Vec::new, |config| vec![config.outside.device.clone(), config.inside.device.clone()]);
-    checks.extend(devices.iter().map(|device| link(device)));
-    let steering = config.as_ref().map(steering_config);
+    let interfaces = config.iter().flat_map(|config| &config.interfaces);
+    checks.extend(interfaces.flat_map(|it| [link(&it.outside.device), link(&it.inside.device)]));
+    let steering = config.as_ref().and_then(steering_config);
     checks.extend(requirements::sysctls(steering.as_ref()).into_iter().map(|it| required("sysctl", it)));
     checks.push(required("kernel", requirements::kernel(steering.as_ref())));
+    report(checks, args, context)
+}
 
+fn report(checks: Vec<Check>, args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> {
     let findings = findings(checks);
     context.out.document(&findings, text, rows)?;
     Ok(match (findings.failures, findings.warnings) {

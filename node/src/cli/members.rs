@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::Context;
-use crate::api::{Member, MemberPath, Members, Removed, Vote, variant_name};
+use crate::api::{Member, MemberPath, Members, Promoted, Removed, Vote, variant_name};
 use crate::cluster::replication::Lag;
 use crate::control::Call;
 use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
-/// Minimum timeout for a removal.
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Minimum timeout for a removal or a promotion.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Number of digest digits shown in the table.
 const DIGEST_SHOWN: usize = 6;
@@ -27,6 +27,11 @@ pub struct MembersArgs {
 
 #[derive(Debug, Subcommand)]
 enum MembersCommand {
+    /// Make a learner a voter
+    Promote {
+        /// Node name or id
+        node: String,
+    },
     /// Remove a node that is permanently gone
     Remove {
         /// Node name or id
@@ -38,18 +43,50 @@ enum MembersCommand {
 }
 
 pub fn execute(args: MembersArgs, context: &Context) -> Result<Exit, UserError> {
-    if let Some(MembersCommand::Remove { node, accept_risk }) = args.command {
-        // The Raft membership change follows, which may require an election.
-        let limit = context.timeout().max(REMOVE_TIMEOUT);
-        let removed: Removed = context.client()?.call(Call::RemoveMember { node, accept_risk }, limit)?;
-        context.out.document(&removed, removed_text, |it| {
-            Rows::pairs(vec![("node", it.node.clone()), ("id", it.id.to_string())])
-        })?;
-        return Ok(Exit::Done);
+    // The Raft membership change follows, which may require an election.
+    let limit = context.timeout().max(CHANGE_TIMEOUT);
+    match args.command {
+        Some(MembersCommand::Promote { node }) => {
+            let promoted: Promoted = context.client()?.call(Call::PromoteMember { node }, limit)?;
+            context.out.document(&promoted, promoted_text, promoted_rows)?;
+        }
+        Some(MembersCommand::Remove { node, accept_risk }) => {
+            let removed: Removed = context.client()?.call(Call::RemoveMember { node, accept_risk }, limit)?;
+            context.out.document(&removed, removed_text, |it| {
+                Rows::pairs(vec![("node", it.node.clone()), ("id", it.id.to_string())])
+            })?;
+        }
+        None => {
+            let members: Members = context.call(Call::Members)?;
+            context.out.document(&members, text, rows)?;
+        }
     }
-    let members: Members = context.call(Call::Members)?;
-    context.out.document(&members, text, rows)?;
     Ok(Exit::Done)
+}
+
+fn promoted_text(result: &Promoted) -> String {
+    let Promoted { node, id, promoted, voters, spare } = result;
+    let tolerated = match spare {
+        0 => "no failure".to_owned(),
+        1 => "one failure".to_owned(),
+        spare => format!("{spare} failures"),
+    };
+    match promoted {
+        true => {
+            format!("{node} (id {id}) is now one of {voters} voters: the cluster tolerates {tolerated}\n")
+        }
+        false => format!("{node} is already a voter; nothing was done\n"),
+    }
+}
+
+fn promoted_rows(result: &Promoted) -> Rows {
+    Rows::pairs(vec![
+        ("node", result.node.clone()),
+        ("id", result.id.to_string()),
+        ("promoted", result.promoted.to_string()),
+        ("voters", result.voters.to_string()),
+        ("spare", result.spare.to_string()),
+    ])
 }
 
 pub fn removed_text(removed: &Removed) -> String {
@@ -90,8 +127,10 @@ pub fn text(members: &Members) -> String {
         table.push([leading_cells(member), vec![behind, digest, or_dash(&member.version)]].concat());
     }
     let notes: String = members.members.iter().filter_map(replication_note).collect();
+    let witnesses = members.members.iter().filter(|member| member.witness);
+    let witnesses: String = witnesses.map(|member| format!("{} is a witness\n", member.name)).collect();
     let paths: String = members.members.iter().filter_map(paths_note).collect();
-    table.table() + &paths + &notes + &summary(members)
+    table.table() + &witnesses + &paths + &notes + &summary(members)
 }
 
 /// Lists the addresses of a member that has several, with the state of each.
@@ -143,7 +182,8 @@ fn summary(members: &Members) -> String {
         (true, 0) => "no digest known",
         (true, _) => "digests agree",
     };
-    format!("quorum {} of {voters}; {agreement}\n", voters / 2 + 1)
+    let warning = if voters == 2 { "with 2 voters the cluster tolerates no failure\n" } else { "" };
+    format!("{warning}quorum {} of {voters}; {agreement}\n", voters / 2 + 1)
 }
 
 fn rows(members: &Members) -> Rows {

@@ -32,8 +32,11 @@ pub fn is_degraded(status: &Status) -> bool {
 pub fn text(status: &Status) -> String {
     let mut text = headline(status);
     let Some(cluster) = &status.cluster else {
-        text.push_str("\n  try   pontoon init                      create a cluster with this node\n");
-        text.push_str("  or    pontoon join ADDR --token TOKEN   join an existing cluster\n");
+        text.push_str(match status.witness {
+            true => "\n  try   ",
+            false => "\n  try   pontoon init                      create a cluster with this node\n  or    ",
+        });
+        text.push_str("pontoon join ADDR --token TOKEN   join an existing cluster\n");
         return text + &health(status);
     };
     if status.quorum.voters == 0 {
@@ -43,7 +46,12 @@ pub fn text(status: &Status) -> String {
         text.push_str(&no_quorum_advice(status));
     }
     let addresses: Vec<String> = status.service_addresses.iter().map(ToString::to_string).collect();
-    text.push_str(&format!("      service address {}      cluster {cluster}\n\n", addresses.join(", ")));
+    let serves = if status.witness {
+        "witness".to_owned()
+    } else {
+        format!("service address {}", addresses.join(", "))
+    };
+    text.push_str(&format!("      {serves}      cluster {cluster}\n\n"));
     let mut table = Rows::new(&["  node", "role", "state", "segments>", "ike sas>", "child sas>", "behind>"]);
     let newest = status.nodes.iter().filter_map(|node| node.applied).max();
     for node in &status.nodes {
@@ -86,7 +94,7 @@ fn row(node: &NodeStatus, status: &Status, newest: Option<u64>) -> Vec<String> {
         format!("{mark} {}", node.name),
         variant_name(&node.role),
         variant_name(&node.state),
-        node.segments.to_string(),
+        if node.witness { "witness".to_owned() } else { node.segments.to_string() },
         grouped(node.ike_sas),
         grouped(node.child_sas),
         behind,

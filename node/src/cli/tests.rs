@@ -148,14 +148,15 @@ fn json_keys_are_stable() {
             "service_addresses",
             "config_revision",
             "last_handover",
-            "health"
+            "health",
+            "witness"
         ]
     );
     assert_eq!(status["schema"], json!(1));
     assert_eq!(keys(&status["quorum"]), ["voters", "up", "spare", "has_quorum", "lagging"]);
     assert_eq!(
         keys(&status["nodes"][0]),
-        ["name", "id", "role", "state", "segments", "ike_sas", "child_sas", "applied", "digest"]
+        ["name", "id", "role", "state", "segments", "ike_sas", "child_sas", "applied", "digest", "witness"]
     );
     assert_eq!(keys(&status["health"][0]), ["code", "severity", "text", "fix"]);
     assert_eq!(status["health"][0]["severity"], json!("warning"));
@@ -181,7 +182,8 @@ fn json_keys_are_stable() {
             "version",
             "speaks",
             "replicating",
-            "snapshot"
+            "snapshot",
+            "witness"
         ]
     );
     assert_eq!(members["cluster_version"], json!(1));
@@ -498,4 +500,22 @@ fn completions_and_manual_list_commands() {
     }
     let page = man::page(&man::definition()).unwrap();
     assert!(page.starts_with(".ie") && page.contains("EXIT CODES") && page.contains("doctor"));
+}
+
+#[test]
+fn witness_is_named_and_is_no_spare_gateway() {
+    let mut own = api::Status { witness: true, service_addresses: Vec::new(), ..fake::status() };
+    own.nodes[0].witness = true;
+    let text = status::text(&own);
+    assert_eq!((text.matches("witness").count(), text.contains("service address")), (2, false), "{text}");
+    assert!(!status::text(&api::Status { cluster: None, ..own }).contains("pontoon init"));
+
+    let mut two = fake::members();
+    two.members.push(api::Member { witness: true, ..two.members[0].clone() });
+    let text = members::text(&two);
+    assert!(text.contains("witness") && text.contains("tolerates no failure"), "{text}");
+
+    for (voters, gateways, spare) in [(3, 2, 1), (3, 1, 0), (5, 2, 1), (5, 5, 2), (3, 0, 0)] {
+        assert_eq!(api::Quorum::of(voters, voters).with_gateways(gateways).spare, spare);
+    }
 }

@@ -48,7 +48,7 @@ pub struct Drained {
 }
 
 /// Drains `node`. Returns once it owns no segment, the new owners have applied that, and the service addresses are
-/// announced. After `timeout` this fails, but the drain continues.
+/// announced. After `timeout` this fails, but the drain continues. A witness has nothing to drain.
 pub async fn drain(
     cluster: &Cluster,
     rpc: &Rpc,
@@ -57,6 +57,9 @@ pub async fn drain(
     timeout: Duration,
 ) -> Result<Drained, UserError> {
     let started = Instant::now();
+    if cluster.state().members().is_witness(node) {
+        return Ok(Drained { segments: 0, took: Duration::ZERO });
+    }
     let segments = owned(cluster, node);
     if segments > 0 {
         check_target_available(cluster, rpc, node).await?;
@@ -135,29 +138,30 @@ async fn check_target_available(cluster: &Cluster, rpc: &Rpc, node: NodeId) -> R
             && voters.contains(&member.id)
             && up.contains_key(&member.id)
     };
-    if state.members().iter().any(is_eligible) {
+    if state.members().gateways().any(is_eligible) {
         return Ok(());
     }
     Err(UserError::failed(format!("no node can take the segments of {}", name(cluster, node)))
-        .why("all other voters are down or draining")
+        .why("all other voters are down, draining or witnesses")
         .hint("pontoon members   (shows which are down or draining)")
         .hint("add a node:  pontoon token create, then pontoon join on it"))
 }
 
-/// If this node leads, transfers leadership to the reachable voter with the highest applied index. Returns the transfer
-/// target, which is not yet elected.
+/// If this node leads, transfers leadership to the reachable voter with the highest applied index, and to a witness
+/// only if no gateway is reachable. Returns the transfer target, which is not yet elected.
 pub async fn transfer_leadership(cluster: &Cluster, rpc: &Rpc) -> Option<NodeId> {
     let node = cluster.node();
     if cluster.status().role != Role::Leader {
         return None;
     }
     let responses = stats::gather(cluster, rpc, &StatsRequest::default(), stats::RPC_TIMEOUT).await;
-    let voters = cluster.status().voters;
+    let (state, voters) = (cluster.state(), cluster.status().voters);
     let is_eligible = |other: &NodeId, node_stats: &NodeStats| {
         *other != node && voters.contains(other) && !node_stats.isolated
     };
     let others = responses.iter().filter(|(other, node_stats)| is_eligible(other, node_stats));
-    let (&transfer_target, _) = others.max_by_key(|(_, node_stats)| node_stats.applied)?;
+    let (&transfer_target, _) = others
+        .max_by_key(|(other, node_stats)| (!state.members().is_witness(**other), node_stats.applied))?;
     let requested = cluster.transfer_leader(transfer_target).await;
     requested
         .inspect_err(|error| tracing::warn!(%transfer_target, %error, "leadership transfer failed"))

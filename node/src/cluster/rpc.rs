@@ -43,9 +43,11 @@ pub enum Method {
     Load = 10,
     /// Exchanges the MAC addresses for forwarding in the kernel (`daemon::tasks::forwarding`).
     MacAddresses = 11,
+    /// Asks a witness whether a node is silent there too (`failover::witness`).
+    Silence = 12,
 }
 
-const METHOD_SLOTS: usize = 12;
+const METHOD_SLOTS: usize = 13;
 
 /// Sends a request to another node and returns its response.
 pub trait RpcTransport: Send + Sync {

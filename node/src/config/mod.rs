@@ -28,7 +28,7 @@ pub use diagnostic::{Diagnostic, Report};
 #[cfg(test)]
 pub(crate) use gateway_toml::tests::certificates::ca;
 pub use gateway_toml::{compile, compile_committed, examine, rejection_error};
-pub use node_toml::{Link, LinkAddress, NodeConfig, Steering, Timing};
+pub use node_toml::{Interfaces, Link, LinkAddress, NodeConfig, Steering, Timing};
 pub use source::{GatewaySource, Loaded, read_bounded, read_text};
 
 /// How long before its expiry a certificate is reported, here and by `pontoon check`.

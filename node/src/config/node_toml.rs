@@ -36,13 +36,20 @@ pub struct NodeConfig {
     pub storage_key: Option<PathBuf>,
     /// The storage engine for a new log. An existing log keeps its engine.
     pub engine: Engine,
+    /// `None` on a witness.
+    pub interfaces: Option<Interfaces>,
+    pub timing: Timing,
+    /// The number of packet threads. A witness has the value 1, but starts none.
+    pub workers: usize,
+    pub balance_by_load: bool,
+}
+
+/// The devices and service addresses through which a gateway carries traffic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interfaces {
     pub outside: Link,
     pub inside: Link,
     pub tun: String,
-    pub timing: Timing,
-    /// The number of packet threads.
-    pub workers: usize,
-    pub balance_by_load: bool,
 }
 
 /// One side of the gateway.
@@ -122,14 +129,26 @@ impl NodeConfig {
         let config = if report.has_errors() { None } else { config };
         (config, report)
     }
+
+    /// Returns whether the node only votes, and carries no traffic.
+    pub fn is_witness(&self) -> bool {
+        self.interfaces.is_none()
+    }
+
+    /// Returns the service addresses that peers connect to. A witness has none.
+    pub fn outside_addresses(&self) -> &[LinkAddress] {
+        self.interfaces.as_ref().map_or(&[], |interfaces| &interfaces.outside.addresses)
+    }
 }
 
 fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
     let name = file.required("name", "name = \"edge-1\"").and_then(|name| node_name(&file, name));
     let advertise = Advertise::read(&mut file);
     let data_dir = path(&mut file, "data_dir", base).unwrap_or_else(|| base.join(DATA_DIR));
+    let witness = file.word("role", &[("gateway", false), ("witness", true)], &[]).is_some_and(|it| it.value);
     let workers = file.integer("workers", 1..=WORKERS_MAX).unwrap_or_else(|| {
-        std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(DEFAULT_WORKERS_MAX))
+        let most = if witness { 1 } else { DEFAULT_WORKERS_MAX };
+        std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(most))
     });
 
     let mut control_socket = base.join(CONTROL_SOCKET);
@@ -150,9 +169,12 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         }
         storage.finish();
     }
-    let outside = link(&mut file, "outside", true, "device = \"eth0\"\naddress = [\"192.0.2.1/24\"]")
-        .map(|(link, _)| link);
-    let inside = link(&mut file, "inside", false, "device = \"eth1\"\naddress = [\"10.10.0.1/24\"]");
+    let interfaces = if witness {
+        reject_gateway_keys(&mut file);
+        Some(None)
+    } else {
+        interfaces(&mut file).map(Some)
+    };
     let mut timing = Timing::LAN;
     if let Some(mut table) = file.table("timing") {
         let words = [("lan", Timing::LAN), ("wan", Timing::WAN), ("ci", Timing::CI)];
@@ -167,7 +189,6 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         table.finish();
     }
     file.finish();
-    let (inside, tun) = inside?;
     Some(NodeConfig {
         name: name?,
         advertise: advertise?,
@@ -176,13 +197,29 @@ fn read(mut file: Reader<'_, '_>, base: &Path) -> Option<NodeConfig> {
         http,
         storage_key,
         engine,
-        outside: outside?,
-        inside,
-        tun,
+        interfaces: interfaces?,
         timing,
         workers,
         balance_by_load,
     })
+}
+
+fn interfaces(file: &mut Reader<'_, '_>) -> Option<Interfaces> {
+    let outside = link(file, "outside", true, "device = \"eth0\"\naddress = [\"192.0.2.1/24\"]");
+    let inside = link(file, "inside", false, "device = \"eth1\"\naddress = [\"10.10.0.1/24\"]");
+    let ((outside, _), (inside, tun)) = outside.zip(inside)?;
+    Some(Interfaces { outside, inside, tun })
+}
+
+/// Reports the keys that would have no effect on a witness.
+fn reject_gateway_keys(file: &mut Reader<'_, '_>) {
+    for key in ["workers", "outside", "inside", "balance"] {
+        if file.value(key).is_some() {
+            let text = format!("{key} does not apply to a witness, which carries no traffic");
+            let error = Diagnostic::error(Code::Conflict, file.key_span(key), text);
+            file.notes().add(error.help("remove it, or set role = \"gateway\""));
+        }
+    }
 }
 
 fn node_name(file: &Reader<'_, '_>, name: Located<String>) -> Option<String> {
@@ -338,12 +375,13 @@ device = "eth1"
         assert_eq!(config.control_socket, Path::new("/run/pontoon/control.sock"));
         assert_eq!(config.http, Some(SocketAddr::from(([127, 0, 0, 1], 9477))));
         assert_eq!((config.storage_key, config.engine), (None, Engine::Wal));
-        assert_eq!(config.tun, "pontoon0");
+        let Interfaces { outside, inside, tun } = config.interfaces.unwrap();
+        assert_eq!(tun, "pontoon0");
         assert_eq!(config.timing, Timing::LAN);
         assert!(config.balance_by_load);
-        assert_eq!(config.outside.steering, Steering::Announce);
-        assert_eq!(config.outside.addresses, [LinkAddress { ip: "192.0.2.1".parse().unwrap(), prefix: 24 }]);
-        assert_eq!(config.inside.addresses, []);
+        assert_eq!(outside.steering, Steering::Announce);
+        assert_eq!(outside.addresses, [LinkAddress { ip: "192.0.2.1".parse().unwrap(), prefix: 24 }]);
+        assert_eq!(inside.addresses, []);
     }
 
     #[test]
@@ -386,12 +424,10 @@ by_load  = false
         assert_eq!(config.storage_key.as_deref(), Some(Path::new("/etc/pontoon/storage.key")));
         assert_eq!(config.engine, Engine::Sled);
         assert!(!config.balance_by_load);
-        assert_eq!((config.tun.as_str(), config.timing.raft.profile), ("pontoon7", "ci"));
-        assert_eq!(config.outside.addresses.len(), 2);
-        assert_eq!(
-            (config.outside.steering, config.inside.steering),
-            (Steering::Announce, Steering::SharedMac)
-        );
+        let Interfaces { outside, inside, tun } = config.interfaces.unwrap();
+        assert_eq!((tun.as_str(), config.timing.raft.profile), ("pontoon7", "ci"));
+        assert_eq!(outside.addresses.len(), 2);
+        assert_eq!((outside.steering, inside.steering), (Steering::Announce, Steering::SharedMac));
     }
 
     #[test]
@@ -458,6 +494,19 @@ profile = "fast"
             assert!(config.is_none() && report.has_errors(), "{broken:?}");
             assert!(!report.render(false).is_empty());
         }
+    }
+
+    #[test]
+    fn witness_has_no_gateway_keys() {
+        let (config, report) = parse(include_str!("../../dist/witness.toml"));
+        assert_eq!(found(&report), []);
+        assert!(config.unwrap().is_witness());
+        assert!(!parse(&format!("role = \"gateway\"{SMALL}")).0.unwrap().is_witness());
+
+        let (config, report) = parse(&format!("role = \"witness\"\nworkers = 2{SMALL}[balance]\n"));
+        assert_eq!(config, None);
+        let lines: Vec<_> = found(&report).into_iter().map(|(line, _, code, _)| (line, code)).collect();
+        assert_eq!(lines, [2, 5, 8, 10].map(|line| (line, "conflict")));
     }
 
     #[test]

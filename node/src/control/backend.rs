@@ -52,6 +52,8 @@ pub trait Backend: Send + Sync + 'static {
     ) -> impl Future<Output = ControlResult<api::Left>> + Send;
     /// Restarts the daemon in the uninitialized state. Called after the reply to `leave` has been sent.
     fn restart_after_leave(&self);
+    /// Makes a learner a voter. Returns once it votes.
+    fn promote_member(&self, node: String) -> impl Future<Output = ControlResult<api::Promoted>> + Send;
     /// Removes a member that is permanently gone.
     fn remove_member(
         &self,

@@ -107,7 +107,7 @@ fn render(status: &api::Status, events: &[String]) -> String {
             node.name.clone(),
             crate::api::variant_name(&node.role),
             crate::api::variant_name(&node.state),
-            node.segments.to_string(),
+            if node.witness { "witness".to_owned() } else { node.segments.to_string() },
             node.ike_sas.to_string(),
             node.child_sas.to_string(),
             node.applied.map_or_else(|| "-".to_owned(), |index| index.to_string()),

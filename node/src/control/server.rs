@@ -214,6 +214,7 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Leave { deadline_ms, accept_risk } => {
             value(backend.leave(Duration::from_millis(deadline_ms), accept_risk).await)
         }
+        Call::PromoteMember { node } => value(backend.promote_member(node).await),
         Call::RemoveMember { node, accept_risk } => value(backend.remove_member(node, accept_risk).await),
         Call::ConfigShow { revision } => value(config_show(backend, revision).await),
         Call::ConfigDiff { source } => value(config_diff(backend, source.into()).await),

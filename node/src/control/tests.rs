@@ -77,6 +77,7 @@ pub(crate) fn status() -> api::Status {
             child_sas: 1,
             applied: Some(918_233),
             digest: Some("9f3ca1".into()),
+            witness: false,
         }],
         service_addresses: vec!["192.0.2.1".parse().unwrap()],
         config_revision: 37,
@@ -96,6 +97,7 @@ pub(crate) fn status() -> api::Status {
             text: "the cluster has one voter and tolerates no failure".into(),
             fix: "add nodes: three voters tolerate one failure".into(),
         }],
+        witness: false,
     }
 }
 
@@ -154,6 +156,7 @@ pub(crate) fn members() -> api::Members {
             speaks: 1,
             replicating: Some(true),
             snapshot: None,
+            witness: false,
         }],
         cluster_version: 1,
     }
@@ -231,6 +234,10 @@ impl Backend for Fake {
     }
 
     fn restart_after_leave(&self) {}
+
+    async fn promote_member(&self, node: String) -> ControlResult<api::Promoted> {
+        Err(UserError::not_found(format!("there is no node {node}")))
+    }
 
     async fn remove_member(&self, node: String, _: Vec<String>) -> ControlResult<api::Removed> {
         Err(UserError::not_found(format!("there is no node {node}")))

@@ -47,6 +47,7 @@ pub enum Call {
     Join { address: String, token: String },
     JoinProgress,
     Leave { deadline_ms: u64, accept_risk: Vec<String> },
+    PromoteMember { node: String },
     RemoveMember { node: String, accept_risk: Vec<String> },
     ConfigShow { revision: Option<u64> },
     ConfigDiff { source: WireSource },

@@ -79,11 +79,12 @@ pub struct FetchOrder {
 }
 
 impl FetchOrder {
-    /// Ranks the leader first, then the other nodes by id.
+    /// Ranks the leader first, then the other gateways by id.
     pub fn of(cluster: &Cluster) -> FetchOrder {
         let (me, leader) = (cluster.node(), cluster.status().leader);
         let state = cluster.state();
-        let mut all: Vec<_> = state.members().iter().map(|member| (member.id, member.name.clone())).collect();
+        let mut all: Vec<_> =
+            state.members().gateways().map(|member| (member.id, member.name.clone())).collect();
         all.sort_by_key(|(node, _)| (Some(*node) != leader, *node));
         let rank = all.iter().take_while(|(node, _)| *node != me).count() as u32;
         all.retain(|(node, _)| *node != me);

@@ -27,7 +27,7 @@ use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
 use crate::failover::replay_checkpoint::mirrored;
 use crate::failover::takeover::Takeovers;
-use crate::failover::{election, takeover};
+use crate::failover::{election, takeover, witness};
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::Observe;
 use crate::runtime::actor;
@@ -47,6 +47,8 @@ pub struct FailoverConfig {
     pub timing: Timing,
     /// `balance.by_load` in `node.toml`.
     pub balance_by_load: bool,
+    /// `role = "witness"` in `node.toml`.
+    pub witness: bool,
 }
 
 impl fmt::Debug for FailoverConfig {
@@ -95,7 +97,7 @@ pub async fn start(
     config: FailoverConfig,
     stop: &watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let FailoverConfig { port, links, timing, .. } = config;
+    let FailoverConfig { port, links, timing, witness: is_witness, .. } = config;
     let peer_monitor = ctx.monitor.clone();
     let (cluster, worker, rpc) = (ctx.cluster.clone(), ctx.worker.clone(), ctx.rpc.clone());
     let me = cluster.node();
@@ -118,7 +120,11 @@ pub async fn start(
     });
     let heartbeat = Box::new(Heartbeat::new(cluster.downgrade(), parts));
     let mesh = Mesh::start(port, keys, heartbeat, timing.probe_ms)?;
-    mesh.connect_workers(&worker).await?;
+    if is_witness {
+        witness::start(cluster.clone(), rpc.clone(), peer_monitor.clone(), stop);
+    } else {
+        mesh.connect_workers(&worker).await?;
+    }
 
     takeover::register_handler(&rpc, cluster.clone(), fences);
     let takeovers = Takeovers {
@@ -129,7 +135,11 @@ pub async fn start(
         lease_ms: timing.lease_ms,
     };
     actor::spawn_critical("takeover", stop.clone(), takeovers.run());
-    actor::spawn_critical("election", stop.clone(), election::run(cluster, peer_monitor.clone()));
+    actor::spawn_critical(
+        "election",
+        stop.clone(),
+        election::run(cluster, ctx.rpc.clone(), peer_monitor.clone()),
+    );
     actor::spawn_critical("links-watch", stop.clone(), peer_monitor.clone().follow_links(links.peers()));
     actor::spawn_critical(
         "detour",
@@ -137,14 +147,16 @@ pub async fn start(
         maintain_detour(mesh.clone(), ctx.cluster.clone(), peer_monitor.clone()),
     );
     actor::spawn_critical("sessions", stop.clone(), refresh_sessions(mesh.clone(), links));
-    let checkpoints = mirrored::send(
-        ctx.checkpoints.clone(),
-        ctx.cluster.clone(),
-        worker,
-        mesh.clone(),
-        ctx.monitor.clone(),
-    );
-    actor::spawn_critical("checkpoint-sync", stop.clone(), checkpoints);
+    if !is_witness {
+        let checkpoints = mirrored::send(
+            ctx.checkpoints.clone(),
+            ctx.cluster.clone(),
+            worker,
+            mesh.clone(),
+            ctx.monitor.clone(),
+        );
+        actor::spawn_critical("checkpoint-sync", stop.clone(), checkpoints);
+    }
     actor::spawn_critical(
         "failover-metrics",
         stop.clone(),
@@ -172,7 +184,7 @@ async fn maintain_detour(mesh: Mesh, cluster: Cluster, peer_monitor: PeerMonitor
         let others = state.members().iter().map(|member| member.id).filter(|node| *node != me);
         let detour = Detour {
             unreachable: others.filter(|node| !is_heard(*node)).collect(),
-            via: leader.filter(|leader| is_heard(*leader)),
+            via: leader.filter(|leader| is_heard(*leader) && !state.members().is_witness(*leader)),
         };
         let interval = if detour.unreachable.is_empty() { DETOUR_IDLE_INTERVAL } else { DETOUR_INTERVAL };
         mesh.set_detour(detour);

@@ -17,9 +17,9 @@ use raft::{Applied, Cluster, ProposeError, Role};
 use tokio::sync::{broadcast, watch};
 
 use crate::cluster::time::ClusterClock;
-use crate::daemon::failover;
 use crate::daemon::failover::FailoverConfig;
 use crate::daemon::tasks::{balance, time_sync};
+use crate::daemon::{failover, witness};
 use crate::datapath::owner_sync;
 use crate::error::UserError;
 use crate::failover::monitor::PeerMonitor;
@@ -69,6 +69,8 @@ pub async fn start(
     })
     .await
     .map_err(|error| UserError::failed("cannot create the cluster").why(error))?;
+    let is_witness = failover_config.witness;
+    witness::check_role(&cluster, is_witness)?;
     ctx.gateway.inspect_host().await;
     ctx.gateway.follow(&cluster.state());
 
@@ -81,7 +83,9 @@ pub async fn start(
 
     let peer_monitor = ctx.monitor.clone();
     let counts = CountLock::default();
-    balance::start(&ctx, mailboxes.clone(), counts.clone(), failover_config.balance_by_load, &stop);
+    if !is_witness {
+        balance::start(&ctx, mailboxes.clone(), counts.clone(), failover_config.balance_by_load, &stop);
+    }
     failover::start(&ctx, incarnation, failover_config, &stop)
         .await
         .map_err(|error| UserError::failed("cannot send datagrams to the other nodes").why(error))?;
@@ -99,8 +103,10 @@ pub async fn start(
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);
     actor::spawn_critical("supervisor", stop.clone(), supervisor.run(applied, request_rx));
-    let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone());
-    actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
+    if !is_witness {
+        let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone());
+        actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
+    }
     actor::spawn_critical(
         "placement",
         stop.clone(),
@@ -109,11 +115,13 @@ pub async fn start(
     let (rpc, observe) = (ctx.rpc.clone(), ctx.observe.clone());
     let time_sync = time_sync::run(cluster.clone(), rpc, ctx.cluster_clock.clone(), observe, clocks);
     actor::spawn_critical("time-sync", stop.clone(), time_sync);
-    actor::spawn_critical(
-        "checkpoint-writer",
-        stop.clone(),
-        ctx.checkpoints.clone().run_writer(ctx.worker.clone()),
-    );
+    if !is_witness {
+        actor::spawn_critical(
+            "checkpoint-writer",
+            stop.clone(),
+            ctx.checkpoints.clone().run_writer(ctx.worker.clone()),
+        );
+    }
     // Last: this marks the node as started.
     actor::spawn_critical("membership", stop.clone(), cluster.follow_members());
     Ok(incarnation)

@@ -16,6 +16,7 @@ pub mod member;
 pub mod restore;
 mod startup;
 pub mod tasks;
+mod witness;
 
 use startup::{fatal_error, listen, open_port, options, start_datapath, steering_error};
 pub(crate) use startup::{open_error, steering_config};
@@ -138,12 +139,16 @@ async fn run_daemon(
 ) -> Result<ExitReason, UserError> {
     let (worker, reports) = start_datapath(&config).await.map_err(|error| error.user_error())?;
     // Before the listener: after a crash the kernel closes later descriptors first, and these take long to close.
-    let forwarder = Forwarder::open(&config.tun, Duration::from_millis(config.timing.lease_ms));
+    let lease = Duration::from_millis(config.timing.lease_ms);
+    let forwarder = config.interfaces.as_ref().map(|interfaces| Forwarder::open(&interfaces.tun, lease));
     let (links, port) = listen(&config, &raft).await.map_err(|error| error.user_error())?;
     let rpc = Rpc::new(Arc::new(links.clone()));
     links.on_rpc(rpc.handler());
-    let (steering, routes) = Steering::up(steering_config(&config)).await.map_err(steering_error)?;
-    for advice in steering.advice() {
+    let steering = match steering_config(&config) {
+        Some(wanted) => Some(Steering::up(wanted).await.map_err(steering_error)?),
+        None => None,
+    };
+    for advice in steering.iter().flat_map(|(steering, _)| steering.advice()) {
         tracing::warn!(setting = %advice.key, found = advice.found, fix = %advice.fix, "{}", advice.why);
     }
     std::fs::create_dir_all(&config.data_dir).map_err(|error| {
@@ -188,16 +193,25 @@ async fn run_daemon(
         }
         Opened::Member(cluster) => Some(cluster),
     };
-    let context = forwarding::ForwardingContext {
-        member: daemon.member.clone(),
-        rpc: daemon.rpc.clone(),
-        worker: daemon.worker.clone(),
-        observe,
-        ports: steering.forwarding_ports(),
-    };
     let stop = || daemon.stop.subscribe();
-    actor::spawn_critical("forwarding", stop(), forwarding::run(forwarder, context, stop()));
-    daemon.spawn_services(steering, routes, filter_requests, reports).await?;
+    if let Some((forwarder, (steering, routes))) = forwarder.zip(steering) {
+        let context = forwarding::ForwardingContext {
+            member: daemon.member.clone(),
+            rpc: daemon.rpc.clone(),
+            worker: daemon.worker.clone(),
+            observe,
+            ports: steering.forwarding_ports(),
+        };
+        actor::spawn_critical("forwarding", stop(), forwarding::run(forwarder, context, stop()));
+        daemon.spawn_gateway_services(steering, routes, filter_requests, reports)?;
+    } else {
+        actor::spawn_critical(
+            "configuration",
+            stop(),
+            witness::accept_configurations(daemon.gateway.clone()),
+        );
+    }
+    daemon.spawn_services().await?;
     let mut ended = std::pin::pin!(daemon.until_stopped());
     if let Some(cluster) = member {
         // Without a quorum this blocks, but the node must still answer queries and handle signals.
@@ -216,8 +230,8 @@ impl Daemon {
     }
 
     pub fn service_addresses(&self) -> Vec<IpAddr> {
-        let links = [&self.config.outside, &self.config.inside];
-        links.iter().flat_map(|link| link.addresses.iter().map(|address| address.ip)).collect()
+        let links = self.config.interfaces.iter().flat_map(|it| [&it.outside, &it.inside]);
+        links.flat_map(|link| link.addresses.iter().map(|address| address.ip)).collect()
     }
 
     pub fn steering_up(&self) -> bool {
@@ -235,6 +249,7 @@ impl Daemon {
             return Err(UserError::failed(format!("this node is already a member of the cluster {current}"))
                 .hint("pontoon status"));
         }
+        witness::check_may_found(&self.config)?;
         let uninitialized = membership
             .take()
             .ok_or_else(|| UserError::failed("an earlier init failed").hint("restart the daemon"))?;
@@ -312,6 +327,7 @@ impl Daemon {
             links: Arc::new(self.links.clone()),
             timing: self.config.timing,
             balance_by_load: self.config.balance_by_load,
+            witness: self.config.is_witness(),
         };
         member::start(
             ctx,
@@ -325,8 +341,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Spawns the actors that run whether or not the node is a member.
-    async fn spawn_services(
+    /// Spawns the actors that a gateway runs whether or not it is a member.
+    fn spawn_gateway_services(
         self: &Arc<Self>,
         mut steering: Steering,
         route_manager: RouteManager,
@@ -370,7 +386,7 @@ impl Daemon {
             stop(),
             dynamic::serve(self.clone(), gateway(), observe(), cluster_clock()),
         );
-        for address in &self.config.outside.addresses {
+        for address in self.config.outside_addresses() {
             actor::spawn_critical("pmtu", stop(), pmtu::watch(member(), worker(), address.ip));
         }
         actor::spawn_critical(
@@ -380,16 +396,22 @@ impl Daemon {
         );
         let crls = crl::run(member(), self.rpc.clone(), gateway(), observe(), cluster_clock(), mailboxes());
         actor::spawn_critical("crl", stop(), crls);
+        Ok(())
+    }
+
+    /// Spawns the actors that every node runs whether or not it is a member.
+    async fn spawn_services(self: &Arc<Self>) -> Result<(), UserError> {
+        let stop = || self.stop.subscribe();
         let context = HealthContext {
-            member: member(),
-            worker: worker(),
+            member: self.member.clone(),
+            worker: self.worker.clone(),
             links: self.links.clone(),
             rpc: self.rpc.clone(),
-            gateway: gateway(),
+            gateway: self.gateway.clone(),
             replication: self.replication.clone(),
-            mailboxes: mailboxes(),
-            cluster_clock: cluster_clock(),
-            observe: observe(),
+            mailboxes: self.mailboxes.clone(),
+            cluster_clock: self.clock.clone(),
+            observe: self.observe.clone(),
         };
         actor::spawn_critical("health", stop(), health::run(context, self.config.data_dir.clone()));
         if let Some(timeout) = watchdog::configured_timeout() {
@@ -486,7 +508,9 @@ async fn hand_over(cluster: &Cluster, rpc: &Rpc, worker: &DatapathHandle, observ
 
 /// Removes the leftovers of a former membership: blackhole routes, the guard, replay checkpoints and cached CRLs.
 async fn remove_leftovers(config: &NodeConfig) {
-    if let Err(error) = RouteManager::purge().await {
+    if !config.is_witness()
+        && let Err(error) = RouteManager::purge().await
+    {
         tracing::warn!(%error, "cannot remove the routes and the guard of an earlier membership");
     }
     ReplayCheckpoints::remove(&config.data_dir);

@@ -10,7 +10,7 @@ use raft::transport::TlsLinks;
 
 use super::restore;
 use crate::cluster::mesh;
-use crate::config::{self, NodeConfig};
+use crate::config::{self, Interfaces, NodeConfig};
 use crate::datapath::{self, DatapathHandle, Port, PortKind, Reports, SharedMacSides, Worker};
 use crate::error::{StartError, UserError};
 use crate::io::{EspSocket, OpenError, Steering, TunDevice, TunOptions, UdpSocket};
@@ -36,19 +36,22 @@ pub(super) async fn start_datapath(config: &NodeConfig) -> Result<(DatapathHandl
     }
 }
 
-/// Opens a TUN queue and the sockets of all service addresses for each worker, and starts the workers.
+/// Opens a TUN queue and the sockets of all service addresses for each worker, and starts the workers. A witness has no
+/// workers.
 fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), StartError> {
+    let Some(Interfaces { outside, inside, tun }) = &config.interfaces else {
+        return start_workers(Vec::new());
+    };
     let is_shared = |link: &config::Link| link.steering == config::Steering::SharedMac;
-    let shared_mac =
-        SharedMacSides { outside: is_shared(&config.outside), inside: is_shared(&config.inside) };
-    let options = TunOptions::new(&config.tun, steering::MTU_DEFAULT as u16);
+    let shared_mac = SharedMacSides { outside: is_shared(outside), inside: is_shared(inside) };
+    let options = TunOptions::new(tun, steering::MTU_DEFAULT as u16);
     let queues = TunDevice::open_queues(&options, config.workers)
-        .map_err(|OpenError { source, .. }| StartError::tun(&config.tun, source))?;
+        .map_err(|OpenError { source, .. }| StartError::tun(tun, source))?;
     let mut workers: Vec<Worker> = queues
         .into_iter()
         .map(|queue| Worker { ports: Vec::new(), inside: Box::new(queue), shared_mac })
         .collect();
-    for address in &config.outside.addresses {
+    for address in &outside.addresses {
         for (port, carries) in [(PORT_IKE, PortKind::Ike), (PORT_NAT_T, PortKind::NatT)] {
             let local = SocketAddr::new(address.ip, port);
             let steering = Steering::by_segment(local.is_ipv6(), carries == PortKind::NatT, config.workers);
@@ -71,6 +74,10 @@ fn open_datapath(config: &NodeConfig) -> Result<(DatapathHandle, Reports), Start
             worker.ports.push(Port::new(local, PortKind::Esp, Box::new(socket)));
         }
     }
+    start_workers(workers)
+}
+
+fn start_workers(workers: Vec<Worker>) -> Result<(DatapathHandle, Reports), StartError> {
     let failed = |source| StartError::Io { operation: "cannot start the packet workers".into(), source };
     let (handle, reports, _threads) = datapath::start(workers).map_err(failed)?;
     Ok((handle, reports))
@@ -124,7 +131,9 @@ pub(super) fn options(config: &NodeConfig, links: &TlsLinks) -> Options {
     }
 }
 
-pub(crate) fn steering_config(config: &NodeConfig) -> steering::Config {
+/// Returns `None` for a witness.
+pub(crate) fn steering_config(config: &NodeConfig) -> Option<steering::Config> {
+    let Interfaces { outside, inside, tun } = config.interfaces.as_ref()?;
     let side = |link: &crate::config::Link| steering::Side {
         device: link.device.clone(),
         addresses: link
@@ -138,13 +147,13 @@ pub(crate) fn steering_config(config: &NodeConfig) -> steering::Config {
             config::Steering::External => steering::Mode::External,
         },
     };
-    steering::Config {
-        tun: config.tun.clone(),
+    Some(steering::Config {
+        tun: tun.clone(),
         mtu: steering::MTU_DEFAULT,
         cluster_addresses: config.advertise.all().iter().map(SocketAddr::ip).collect(),
-        outside: side(&config.outside),
-        inside: side(&config.inside),
-    }
+        outside: side(outside),
+        inside: side(inside),
+    })
 }
 
 pub(super) fn steering_error(error: steering::SteeringError) -> UserError {

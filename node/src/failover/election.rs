@@ -6,40 +6,49 @@
 //!                      the next voter 15 ms later, and so on
 //! ```
 //!
+//! Witnesses campaign after all gateways. If witnesses confirm the silence, a gateway does not wait for the lease.
+//!
 //! Raft's own timeouts remain as a fallback, so a wrong decision here only costs time. Nothing in pontoon relies on the
 //! Raft leader's lease: owners have their own (`lease`), and all leader decisions go through the log.
 
 use std::time::Duration;
 
-use raft::state::NodeId;
+use raft::state::{Members, NodeId};
 use raft::{Cluster, Role};
 
+use crate::cluster::rpc::Rpc;
 use crate::failover::liveness::{Liveness, PeerState};
 use crate::failover::monitor::PeerMonitor;
+use crate::failover::witness;
 
 /// Campaign delay for each successive voter.
 const RANK_DELAY: Duration = Duration::from_millis(15);
+
+/// The ranks by which a witness follows the gateways: enough for a gateway's election over a 25 ms round trip.
+const WITNESS_RANKS: u32 = 6;
 
 /// Interval between campaign attempts while a silent leader's lease may still be valid.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs until the peer monitor stops.
-pub async fn run(cluster: Cluster, monitor: PeerMonitor) {
+pub async fn run(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
     let mut changes = monitor.subscribe();
     while changes.changed().await.is_ok() {
         while let Some((leader, peer_state)) = dead_leader(&cluster, &monitor) {
-            let liveness = monitor.liveness(&cluster);
-            let Some(rank) = campaign_rank(&cluster.status().voters, &liveness, cluster.node()) else {
+            let (state, liveness) = (cluster.state(), monitor.liveness(&cluster));
+            let Some(rank) =
+                campaign_rank(state.members(), &cluster.status().voters, &liveness, cluster.node())
+            else {
                 break;
             };
             tokio::time::sleep(RANK_DELAY * rank).await;
+            let is_certain = peer_state == PeerState::Gone
+                || rank == 0 && witness::confirm_silence(&cluster, &rpc, &liveness, leader).await;
             if dead_leader(&cluster, &monitor) != Some((leader, peer_state)) {
                 continue;
             }
-            let campaign = match peer_state {
-                PeerState::Gone => cluster.replace_leader(leader).await,
-                _ => cluster.campaign().await,
-            };
+            let campaign =
+                if is_certain { cluster.replace_leader(leader).await } else { cluster.campaign().await };
             if let Err(error) = campaign {
                 tracing::debug!(%leader, error, "cannot start election");
             }
@@ -56,10 +65,18 @@ fn dead_leader(cluster: &Cluster, monitor: &PeerMonitor) -> Option<(NodeId, Peer
     (peer_state != PeerState::Alive).then_some((leader, peer_state))
 }
 
-/// Returns the number of live voters ranked before `me`, or `None` if `me` is not a voter.
-fn campaign_rank(voters: &[NodeId], liveness: &Liveness, me: NodeId) -> Option<u32> {
-    let before = voters.iter().filter(|&&voter| voter < me && !liveness.is_silent(voter)).count();
-    voters.contains(&me).then_some(before as u32)
+/// Returns the number of delays before `me` campaigns, or `None` if `me` is not a voter.
+pub(super) fn campaign_rank(
+    members: &Members,
+    voters: &[NodeId],
+    liveness: &Liveness,
+    me: NodeId,
+) -> Option<u32> {
+    let order = |node: NodeId| (members.is_witness(node), node);
+    let before =
+        voters.iter().filter(|&&voter| order(voter) < order(me) && !liveness.is_silent(voter)).count();
+    let behind_gateways = if members.is_witness(me) { WITNESS_RANKS } else { 0 };
+    voters.contains(&me).then_some(before as u32 + behind_gateways)
 }
 
 #[cfg(test)]
@@ -78,7 +95,11 @@ mod tests {
         let liveness = Liveness { nodes };
         let voters = [1, 4, 6].map(NodeId);
         for (me, expected) in [(4, Some(0)), (6, Some(1)), (9, None)] {
-            assert_eq!(campaign_rank(&voters, &liveness, NodeId(me)), expected, "node {me}");
+            assert_eq!(
+                campaign_rank(&Members::default(), &voters, &liveness, NodeId(me)),
+                expected,
+                "node {me}"
+            );
         }
     }
 }

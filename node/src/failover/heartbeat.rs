@@ -6,8 +6,10 @@
 //! ```
 //!
 //! A probe from X requests an acknowledgement from every other member (`fencing`). Acknowledgements from a majority of
-//! voters extend X's lease (`lease`), counted from when that probe round was sent. Every valid datagram is a sign of
-//! life. A fenced node flags this in its probes, and the leader unfences it (`takeover`). A node with no responses from
+//! voters extend X's lease (`lease`), counted from when that probe round was sent (see `witness` for an exception).
+//! Every valid datagram is a sign of life.
+//!
+//! A fenced node flags this in its probes, and the leader unfences it (`takeover`). A node with no responses from
 //! a majority for one lease duration flags itself as isolated, and other nodes must not rely on it.
 //!
 //! Everything here runs on the mesh thread.
@@ -26,6 +28,7 @@ use crate::datapath::lease::{Lease, Renewals};
 use crate::failover::detector::PeerReport;
 use crate::failover::fencing::{FenceTable, ProbeClaim, ProbeStatus, VoterView};
 use crate::failover::monitor::PeerMonitor;
+use crate::failover::witness;
 
 #[cfg(test)]
 mod tests;
@@ -265,6 +268,8 @@ impl<G: ClusterSource> mesh::HeartbeatHandler for Heartbeat<G> {
         let Some((sequence, &[status])) = response.split_first_chunk() else { return };
         let sequence = u64::from_be_bytes(*sequence);
         let Some(&(_, sent)) = self.rounds.iter().find(|(round, _)| *round == sequence) else { return };
+        let sent =
+            witness::lease_start(self.source.state().members(), [self.me, from], sent..now, self.lease_ms);
         self.responses.record_ack(from, sent);
         self.monitor.update(|detector| detector.on_ack(from, now));
         if status == ProbeStatus::Fenced as u8 {

@@ -63,10 +63,10 @@ pub struct ClusterLoad {
 }
 
 impl ClusterLoad {
-    /// Requests the report of every member, including this node.
+    /// Requests the report of every gateway.
     pub async fn gather(cluster: &Cluster, rpc: &Rpc) -> ClusterLoad {
         let state = cluster.state();
-        let members = state.members().iter().map(|member| member.id);
+        let members = state.members().gateways().map(|member| member.id);
         ClusterLoad::new(
             stats::call_all(members, rpc, Method::Load, LoadRequest {}, stats::RPC_TIMEOUT).await,
         )

@@ -8,6 +8,7 @@
 //! `liveness` is the view of the peers that placement decides on. `replay_checkpoint` tells the next owner which ESP
 //! sequence numbers the previous one had received. `load` measures each segment's traffic, and `balance` evens it out.
 //! `reachability` collects failed links and paths for the health reports.
+//! `witness` has the rules for a voter that is far away and owns no segments.
 
 pub mod balance;
 pub mod detector;
@@ -21,3 +22,4 @@ pub mod placement;
 pub mod reachability;
 pub mod replay_checkpoint;
 pub mod takeover;
+pub mod witness;

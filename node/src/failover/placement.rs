@@ -27,7 +27,7 @@ pub const LAG_ENTRIES_MAX: u64 = 1_000;
 /// The leader's inputs to planning besides the replicated state.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderView<'a> {
-    /// Only voters own segments.
+    /// Only voters own segments, and witnesses never do.
     pub voters: &'a [NodeId],
     pub liveness: &'a Liveness,
 }
@@ -97,7 +97,7 @@ fn wants_segments(member: &Member) -> bool {
 struct Nodes {
     /// Nodes that are running and not silent. A non-voter may still own segments from when it was a voter.
     alive: BTreeSet<NodeId>,
-    /// Live voters that get a share of the segments. Draining nodes are included only if no others remain.
+    /// Live voting gateways that get a share of the segments. Draining nodes are included only if no others remain.
     eligible: BTreeSet<NodeId>,
     /// Eligible nodes that can accept more segments now.
     ready: BTreeSet<NodeId>,
@@ -107,7 +107,7 @@ impl Nodes {
     fn of(state: &State, view: LeaderView<'_>) -> Nodes {
         let is_alive = |member: &&Member| member.incarnation.0 != 0 && !view.liveness.is_silent(member.id);
         let alive: Vec<&Member> = state.members().iter().filter(is_alive).collect();
-        let voters = || alive.iter().filter(|member| view.voters.contains(&member.id));
+        let voters = || alive.iter().filter(|member| view.voters.contains(&member.id) && !member.witness);
         let wanted = voters().filter(|member| wants_segments(member));
         let mut eligible: BTreeSet<NodeId> = wanted.map(|member| member.id).collect();
         if eligible.is_empty() {

@@ -32,8 +32,8 @@ use crate::failover::fencing::{FenceTable, FenceTarget, VoterView};
 use crate::failover::heartbeat::{Voters, voters};
 use crate::failover::liveness::PeerState;
 use crate::failover::monitor::PeerMonitor;
-use crate::failover::placement;
 use crate::failover::placement::{LeaderView, SegmentMove};
+use crate::failover::{placement, witness};
 use crate::io::clock::{Clock, SystemClock};
 use crate::proto::{FenceGrant, FenceRequest, FenceResponse};
 
@@ -205,8 +205,10 @@ impl Takeovers {
             voters_since.update(voters.at, SystemClock.now());
             if let Some(free_at) = free_at(&voters, &grants) {
                 let now = SystemClock.now();
-                let free_at = free_at
-                    .max(voters_since.since.after(self.max_lease_ms() + POLL_INTERVAL.as_millis() as u64));
+                // The previous voters may have included a witness.
+                let longest = self.max_lease_ms(witness::allowance_ms(self.lease_ms));
+                let free_at =
+                    free_at.max(voters_since.since.after(longest + POLL_INTERVAL.as_millis() as u64));
                 if now >= free_at {
                     assert!(!grants.contains_key(&target.node), "the owner does not fence itself");
                     let grantors = grants.iter().map(|(&node, grant)| (node, grant.by)).collect();
@@ -241,7 +243,8 @@ impl Takeovers {
         while let Some((voter, given)) = responses.next().await {
             if let Some(FenceGrant { by, ago_ms }) = given {
                 let last = SystemClock.now().0.saturating_sub(ago_ms);
-                let free_at = Millis(last).after(self.max_lease_ms());
+                let allowance = witness::allowance_of(self.cluster.state().members(), voter, self.lease_ms);
+                let free_at = Millis(last).after(self.max_lease_ms(allowance));
                 grants.insert(voter, ReceivedGrant { by: Incarnation(by), free_at });
                 any = true;
             }
@@ -254,9 +257,10 @@ impl Takeovers {
         }
     }
 
-    /// Returns the maximum lease duration after an acknowledgement, by the local clock.
-    fn max_lease_ms(&self) -> u64 {
-        self.lease_ms + self.lease_ms / DRIFT_DIVISOR + MARGIN_MS
+    /// Returns the maximum lease duration after an acknowledgement by a voter with this allowance, by the local clock.
+    fn max_lease_ms(&self, allowance_ms: u64) -> u64 {
+        let lease_ms = self.lease_ms + allowance_ms;
+        lease_ms + lease_ms / DRIFT_DIVISOR + MARGIN_MS
     }
 
     fn planned_takeovers(&self, state: &State, from: NodeId) -> Vec<SegmentMove> {
@@ -316,7 +320,7 @@ impl VotersSince {
     }
 }
 
-fn serves(state: &State, node: NodeId) -> bool {
+pub(super) fn serves(state: &State, node: NodeId) -> bool {
     state.segments().owned_by(node).any(|(_, grant)| grant.state.is_served())
 }
 

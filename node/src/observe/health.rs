@@ -55,7 +55,7 @@ health_codes! {
     Removed, "removed", Critical, "run `pontoon leave` on this node to delete its state; it can then join again";
     NotMember, "not-a-member", Warning, "create a cluster with `pontoon init`, or join one with `pontoon join`";
     NoSpare, "no-spare-node", Warning, "start or add nodes: three voters tolerate one failure";
-    EvenVoters, "even-voters", Warning, "add a voter or make one a learner: an even number tolerates no additional failure";
+    EvenVoters, "even-voters", Warning, "add a gateway or a witness with `pontoon token create` and `pontoon join`, or run `pontoon members promote NODE` for a learner";
     TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon events`; check the peer and the route to it";
     NodeDown, "node-down", Warning, "start the node, or remove it with `pontoon members remove NODE`";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::message::{self, Outcome, RefusalKind, Request, Response, VERSION};
+use super::message::{self, Outcome, RefusalKind, Request, Response, VERSION, WITNESS_VERSION};
 use super::pin;
 use super::token::JoinToken;
 use crate::cluster::bootstrap::Admission;
@@ -28,6 +28,8 @@ pub struct Applicant<'a> {
     pub me: &'a NewMember,
     pub key: &'a NodeKey,
     pub token: &'a JoinToken,
+    /// Whether the node joins as a witness.
+    pub witness: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +88,8 @@ pub async fn request_admission_over(
     timeout: Duration,
 ) -> Result<Admission, JoinError> {
     let request = Request {
-        version: VERSION,
+        version: if applicant.witness { WITNESS_VERSION } else { VERSION },
+        witness: applicant.witness,
         token: applicant.token.id.0,
         secret: applicant.token.secret.as_bytes().to_vec(),
         name: applicant.me.name.clone(),

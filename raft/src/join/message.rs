@@ -13,6 +13,9 @@ pub use crate::proto::join::{Admitted, Refused, Request, Response};
 /// The version of the join protocol.
 pub const VERSION: u32 = 1;
 
+/// The version in the request of a witness. An older member refuses it, instead of admitting the node as a gateway.
+pub const WITNESS_VERSION: u32 = 2;
+
 /// The maximum length of a request or response, in bytes.
 const LEN_MAX: usize = 16 * 1024;
 
@@ -73,6 +76,7 @@ mod tests {
             max_version: 1,
             public_key: vec![4; 65],
             addresses: String::new(),
+            witness: false,
         };
         let bytes = golden::same("join/request.v1.bin", &request.encode_to_vec());
         assert_eq!(Request::decode(bytes.as_slice()), Ok(request));

@@ -15,7 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::message::{self, Admitted, Outcome, RefusalKind, Refused, Request, Response, VERSION};
+use super::message::{
+    self, Admitted, Outcome, RefusalKind, Refused, Request, Response, VERSION, WITNESS_VERSION,
+};
 use super::token;
 use crate::cluster::Cluster;
 use crate::pki;
@@ -96,13 +98,13 @@ impl JoinServer {
     }
 
     async fn admit(&self, request: Request) -> Result<Admitted, Rejection> {
-        let Request { version, token, secret, name, address, addresses, software, max_version, public_key } =
+        let Request { version, token, secret, name, address, addresses, software, max_version, public_key, witness } =
             request;
         let address = if addresses.is_empty() { address } else { addresses };
         let proof = token::proof(&Secret::from(secret));
-        if version != VERSION {
+        if !(VERSION..=WITNESS_VERSION).contains(&version) {
             return Err(Rejection::permanent(format!(
-                "this cluster supports join protocol version {VERSION}, not {version}"
+                "this cluster supports join protocol versions {VERSION} to {WITNESS_VERSION}, not {version}"
             )));
         }
         let cluster = (self.member)()
@@ -116,7 +118,7 @@ impl JoinServer {
             None => {
                 self.check_token(&cluster, &token).await?;
                 let member = NewMember { name, address, software, max_version };
-                self.add(&cluster, member, &key, token).await?
+                self.add(&cluster, member, &key, token, witness).await?
             }
         };
         let state = cluster.state();
@@ -147,13 +149,14 @@ impl JoinServer {
         }
     }
 
-    /// Commits `AddMember` and returns the id of the new member.
+    /// Commits `AddMember` or `AddWitness`, and returns the id of the new member.
     async fn add(
         &self,
         cluster: &Cluster,
         member: NewMember,
         key: &PublicKey,
         token: TokenUse,
+        witness: bool,
     ) -> Result<NodeId, Rejection> {
         let deadline = Instant::now() + TAKEOVER_TIMEOUT;
         loop {
@@ -170,7 +173,8 @@ impl JoinServer {
             }
             let add =
                 AddMember { member: member.clone(), key: key.hash(), token, replaces, at: (self.now)() };
-            match cluster.propose(Command::AddMember(add)).await {
+            let command = if witness { Command::AddWitness(add) } else { Command::AddMember(add) };
+            match cluster.propose(command).await {
                 Ok(committed) => match committed.effect {
                     Effect::Joined(node) => return Ok(node),
                     other => {

@@ -83,14 +83,8 @@ impl From<&Command> for pb::Kind {
                 founder_key: it.founder_key.0.to_vec(),
                 ca: Some((&it.ca).into()),
             }),
-            Command::AddMember(it) => pb::Kind::AddMember(pb::AddMember {
-                member: Some((&it.member).into()),
-                at: it.at.0,
-                key: it.key.0.to_vec(),
-                token: it.token.id.0,
-                token_proof: it.token.proof.0.to_vec(),
-                replaces: it.replaces.map(|node| node.0),
-            }),
+            Command::AddMember(it) => pb::Kind::AddMember(it.into()),
+            Command::AddWitness(it) => pb::Kind::AddWitness(it.into()),
             Command::Incarnate { node, expected, start } => pb::Kind::Incarnate(pb::Incarnate {
                 node: node.0,
                 incarnation: start.incarnation.0,
@@ -185,13 +179,8 @@ impl TryFrom<pb::Kind> for Command {
                 founder_key: key_hash(&it.founder_key)?,
                 ca: required(it.ca, "a CA")?.into(),
             }),
-            pb::Kind::AddMember(it) => Command::AddMember(AddMember {
-                member: required(it.member, "a member")?.into(),
-                at: Millis(it.at),
-                key: key_hash(&it.key)?,
-                token: TokenUse { id: TokenId(it.token), proof: token_proof(&it.token_proof)? },
-                replaces: it.replaces.map(NodeId),
-            }),
+            pb::Kind::AddMember(it) => Command::AddMember(it.try_into()?),
+            pb::Kind::AddWitness(it) => Command::AddWitness(it.try_into()?),
             pb::Kind::Incarnate(it) => Command::Incarnate {
                 node: NodeId(it.node),
                 expected: Incarnation(it.expected),
@@ -276,6 +265,32 @@ impl TryFrom<pb::Kind> for Command {
                 Command::SweepTokens(Millis(at))
             }
             pb::Kind::SweepTokens(_) => return Err(DecodeError::Unknown),
+        })
+    }
+}
+
+impl From<&AddMember> for pb::AddMember {
+    fn from(it: &AddMember) -> Self {
+        pb::AddMember {
+            member: Some((&it.member).into()),
+            at: it.at.0,
+            key: it.key.0.to_vec(),
+            token: it.token.id.0,
+            token_proof: it.token.proof.0.to_vec(),
+            replaces: it.replaces.map(|node| node.0),
+        }
+    }
+}
+
+impl TryFrom<pb::AddMember> for AddMember {
+    type Error = DecodeError;
+    fn try_from(it: pb::AddMember) -> Result<Self> {
+        Ok(AddMember {
+            member: required(it.member, "a member")?.into(),
+            at: Millis(it.at),
+            key: key_hash(&it.key)?,
+            token: TokenUse { id: TokenId(it.token), proof: token_proof(&it.token_proof)? },
+            replaces: it.replaces.map(NodeId),
         })
     }
 }

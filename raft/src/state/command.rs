@@ -24,6 +24,8 @@ pub enum Command {
     CreateCluster(CreateCluster),
     /// Adds a member, whose id is this command's log index. Idempotent for the same key.
     AddMember(AddMember),
+    /// Like `AddMember`, for a member that never owns segments.
+    AddWitness(AddMember),
     /// Records the start of a member's process. `expected` is the previous incarnation, so that a delayed copy of an
     /// older start cannot depose a newer process.
     Incarnate {
@@ -99,6 +101,7 @@ impl Command {
             Command::SweepTokens(_) => super::LATEST_VERSION + 1,
             Command::AddMember(add) => super::addresses::min_version(&add.member.address),
             Command::Incarnate { start, .. } => super::addresses::min_version(&start.address),
+            Command::AddWitness(_) => 2,
             _ => 1,
         }
     }
@@ -108,6 +111,7 @@ impl Command {
         match self {
             Command::CreateCluster(_) => "create-cluster",
             Command::AddMember(_) => "add-member",
+            Command::AddWitness(_) => "add-witness",
             Command::Incarnate { .. } => "incarnate",
             Command::RemoveMember { .. } => "remove-member",
             Command::Assign(_) => "assign",

@@ -5,7 +5,7 @@
 //! nor one that is replaying its log can act on another process's grant.
 //!
 //! Invariants: ids and names are unique; no id exceeds the applied index; no two members share an incarnation or a key;
-//! at least one member is a voter.
+//! at least one gateway is a voter. A gateway is a member that is not a witness.
 //!
 //! openraft's membership entries define the actual voters. This table holds the desired voters, and the Raft leader
 //! changes the membership to match.
@@ -75,6 +75,8 @@ pub struct Member {
     pub deposed_at: u64,
     /// An outside or inside device has lost its carrier, so other nodes should take over the member's segments.
     pub cut_off: bool,
+    /// The member is never an owner or a standby. This is fixed when it joins.
+    pub witness: bool,
 }
 
 /// The drain mode of a node. A draining node keeps serving the segments that no other node can take.
@@ -125,6 +127,25 @@ impl Members {
     /// Returns the members in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         self.table.values().map(Arc::as_ref)
+    }
+
+    /// Returns the members that are not witnesses, in id order.
+    pub fn gateways(&self) -> impl Iterator<Item = &Member> {
+        self.iter().filter(|member| !member.witness)
+    }
+
+    /// Returns false for a gateway and for a node that is not a member.
+    pub fn is_witness(&self, id: NodeId) -> bool {
+        self.get(id).is_some_and(|member| member.witness)
+    }
+
+    /// Returns whether `node` is the only gateway among the desired voters.
+    pub fn is_last_gateway(&self, node: NodeId) -> bool {
+        self.voting_gateways().eq([node])
+    }
+
+    fn voting_gateways(&self) -> impl Iterator<Item = NodeId> {
+        self.gateways().filter(|member| member.suffrage == Suffrage::Voter).map(|member| member.id)
     }
 
     /// Returns the highest cluster version that all members support, or `None` if there are no members.
@@ -192,8 +213,18 @@ impl Members {
             fence_generation: 0,
             deposed_at: 0,
             cut_off: false,
+            witness: false,
         };
         self.table.insert(id, Arc::new(member));
+        Ok(())
+    }
+
+    /// Makes a member that was just added a witness. Fails if it has replaced the last gateway.
+    pub(super) fn mark_witness(&mut self, node: NodeId) -> Result<(), Refusal> {
+        if self.is_last_gateway(node) {
+            return Err(Refusal::LastGateway);
+        }
+        Arc::make_mut(self.table.get_mut(&node).ok_or(Refusal::UnknownNode)?).witness = true;
         Ok(())
     }
 
@@ -331,7 +362,10 @@ impl Members {
     fn check_not_last_voter(&self, node: NodeId) -> Result<(), Refusal> {
         let another = self.iter().any(|member| member.id != node && member.suffrage == Suffrage::Voter);
         let votes = self.get(node).is_some_and(|member| member.suffrage == Suffrage::Voter);
-        if votes && !another { Err(Refusal::LastVoter) } else { Ok(()) }
+        if votes && !another {
+            return Err(Refusal::LastVoter);
+        }
+        if self.is_last_gateway(node) { Err(Refusal::LastGateway) } else { Ok(()) }
     }
 
     /// Asserts that the fencing state of each member has only advanced since `before`. Otherwise a revoked fence grant
@@ -357,6 +391,7 @@ impl Members {
     pub(super) fn check(&self, applied: u64, version: u32) -> Result<(), &'static str> {
         let voters = self.iter().filter(|member| member.suffrage == Suffrage::Voter).count();
         ensure(voters > 0 || self.is_empty(), "members but no voter")?;
+        ensure(self.voting_gateways().next().is_some() || self.is_empty(), "only witnesses vote")?;
         for member in self.iter() {
             ensure(member.id.0 <= applied, "a node id above the applied index")?;
             ensure(member.deposed_at <= applied, "a member deposed above the applied index")?;

@@ -137,6 +137,14 @@ impl State {
                 let (id, touched) = self.add_member(add, version)?;
                 Ok((Effect::Joined(id), touched))
             }
+            Command::AddWitness(add) => {
+                let (id, touched) = self.add_member(add, version)?;
+                // A repeated join keeps the role of the first.
+                if !touched.is_empty() {
+                    self.members.mark_witness(id)?;
+                }
+                Ok((Effect::Joined(id), touched))
+            }
             Command::Incarnate { node, expected, start } => {
                 if !self.members.incarnate(*node, *expected, start, version)? {
                     return Ok((Effect::Unchanged, Vec::new()));

@@ -73,6 +73,10 @@ pub enum Refusal {
     LastMember,
     /// No voter would remain.
     LastVoter,
+    /// All remaining voters would be witnesses.
+    LastGateway,
+    /// The owner or standby would be a witness.
+    Witness,
     /// Another member has that key.
     KeyTaken,
     TokenUnknown,
@@ -199,6 +203,8 @@ impl fmt::Display for Refusal {
             Refusal::TooManyMembers => "the cluster has reached its member limit",
             Refusal::LastMember => "the last member cannot be removed",
             Refusal::LastVoter => "the last voter cannot be removed or demoted",
+            Refusal::LastGateway => "the last gateway cannot be removed, demoted or replaced by a witness",
+            Refusal::Witness => "a witness cannot be an owner or a standby",
             Refusal::KeyTaken => "another member has that key",
             Refusal::TokenUnknown => "the token is unknown to the cluster",
             Refusal::TokenExpired => "the token has expired",

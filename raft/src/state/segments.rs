@@ -13,7 +13,8 @@
 //! served in exactly its epoch by exactly its incarnation (I6).
 //!
 //! Invariants: an epoch never decreases; an owner is a member and, while the segment is served, that member's running
-//! process; a standby is a member and not the owner; a segment has an owner if and only if its epoch is not zero.
+//! process; a standby is a member and not the owner; neither is a witness; a segment has an owner if and only if its
+//! epoch is not zero.
 
 use std::collections::BTreeSet;
 
@@ -213,6 +214,9 @@ impl Segments {
         if !members.is_running(member.id, assign.incarnation) {
             return Err(Refusal::NotRunning);
         }
+        if member.witness {
+            return Err(Refusal::Witness);
+        }
         check_standby(assign.standby, assign.to, members)?;
         self.check_expected(&assign.segments)?;
         if let Some(takeover) = &assign.takeover {
@@ -355,6 +359,7 @@ impl Segments {
             ensure(grant.state != SegmentState::Unassigned, "an assigned segment in state unassigned")?;
             ensure(grant.epoch > Epoch(0) && grant.epoch <= Epoch::MAX, "an epoch out of range")?;
             ensure(members.get(owner.node).is_some(), "a segment owned by a non-member")?;
+            ensure(!members.is_witness(owner.node), "a segment owned by a witness")?;
             let running = members.is_running(owner.node, owner.incarnation);
             ensure(
                 running == grant.state.is_served(),
@@ -362,6 +367,7 @@ impl Segments {
             )?;
             if let Some(standby) = grant.standby {
                 ensure(members.get(standby).is_some(), "a standby that is not a member")?;
+                ensure(!members.is_witness(standby), "a witness as a standby")?;
                 ensure(standby != owner.node, "an owner as its own standby")?;
             }
         }
@@ -373,6 +379,7 @@ fn check_standby(standby: Option<NodeId>, owner: NodeId, members: &Members) -> R
     match standby {
         Some(standby) if standby == owner => Err(Refusal::StandbyIsOwner),
         Some(standby) if members.get(standby).is_none() => Err(Refusal::UnknownNode),
+        Some(standby) if members.is_witness(standby) => Err(Refusal::Witness),
         _ => Ok(()),
     }
 }

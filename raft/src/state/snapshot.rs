@@ -324,6 +324,7 @@ impl From<&Member> for pb::Member {
             suffrage: it.suffrage as u32,
             replaces: it.replaces.map(|node| node.0),
             cut_off: it.cut_off,
+            witness: it.witness,
         }
     }
 }
@@ -347,6 +348,7 @@ impl TryFrom<pb::Member> for Member {
             suffrage: codec::suffrage(it.suffrage)?,
             replaces: it.replaces.map(NodeId),
             cut_off: it.cut_off,
+            witness: it.witness,
         })
     }
 }

@@ -55,6 +55,7 @@ struct Evidence {
     snapshot_installed: bool,
     /// A node has found that its `data_dir` is an older copy.
     rolled_back: bool,
+    witness: Option<Edge>,
 }
 
 pub fn check(run: &Run<'_>, cluster: &Cluster) -> Result {
@@ -83,7 +84,12 @@ fn missing(run: &Run<'_>, evidence: &Evidence) -> Vec<String> {
         );
         let taken = |(at_us, from): &(u64, Edge)| during.contains(at_us) && injection.affects(*from);
         let took = evidence.takeovers.iter().any(taken);
-        require(!kind.causes_takeover() || took, format!("a takeover from a node hit by {name}"));
+        let hit = || injection.isolated.iter().chain(&injection.down);
+        let only_witness = hit().next().is_some() && hit().all(|edge| Some(*edge) == evidence.witness);
+        require(
+            !kind.causes_takeover() || took || only_witness,
+            format!("a takeover from a node hit by {name}"),
+        );
         let undisturbed = !evidence.takeovers.iter().any(|(at_us, _)| during.contains(at_us));
         require(kind != Nemesis::PathLost || undisturbed, format!("a round of {name} without a takeover"));
     }
@@ -142,7 +148,16 @@ impl Evidence {
         let snapshot_installed = cluster.logs().iter().any(|(_, log)| log.contains("installed a snapshot"));
         let rolled_back = cluster.logs().iter().any(|(_, log)| log.contains("data_dir is an older copy"));
         let damage = cluster.fabric.fault_counts();
-        Ok(Evidence { takeovers, leaders, damage, block_waits, blocks, snapshot_installed, rolled_back })
+        Ok(Evidence {
+            takeovers,
+            leaders,
+            damage,
+            block_waits,
+            blocks,
+            snapshot_installed,
+            rolled_back,
+            witness: cluster.witness(),
+        })
     }
 }
 
@@ -215,6 +230,7 @@ mod tests {
 
     fn complete_evidence() -> Evidence {
         Evidence {
+            witness: None,
             takeovers: vec![(150, edge(1))],
             leaders: vec![(150, edge(2))],
             damage: FaultCounts {

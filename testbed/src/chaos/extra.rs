@@ -117,7 +117,7 @@ impl ExtraLoad {
             Load::Moves => {
                 let segments: Vec<u8> =
                     client.sas()?.iter().map(|sa| segment_of(&sa.spi_r)).collect::<Result<_>>()?;
-                let names: Vec<String> = cluster.edges().map(|edge| edge.to_string()).collect();
+                let names: Vec<String> = cluster.gateways().map(|edge| edge.to_string()).collect();
                 let by = Arc::new(Mutex::new(None));
                 let (rng, shared) = (SeededRng::new(seed), by.clone());
                 let shuffle = move |stop: &AtomicBool| shuffle(&segments, &names, rng, &shared, stop);

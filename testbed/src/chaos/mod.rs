@@ -82,6 +82,8 @@ pub struct Plan {
     pub seed: u64,
     pub faults: Vec<Nemesis>,
     pub load: Load,
+    /// Whether the last node is a witness.
+    pub witness: bool,
 }
 
 impl Plan {
@@ -96,7 +98,7 @@ impl Plan {
             }
             faults.push(left.swap_remove(rng.u32() as usize % left.len()));
         }
-        Plan { nodes, seed, faults, load: Load::of_seed(seed) }
+        Plan { nodes, seed, faults, load: Load::of_seed(seed), witness: false }
     }
 
     /// Returns the plan without the faults that this machine cannot inject, noting each. Skips the run if none remain.
@@ -145,7 +147,7 @@ pub fn run(env: &TestEnv, plan: &Plan) -> Result {
     let (nodes, impairment_seed, build) = (plan.nodes, Some(plan.seed), plan.load.build());
     let second_path = plan.faults.contains(&Nemesis::PathLost);
     let shape =
-        ClusterSpec { nodes, impairment_seed, own_clocks, build, second_path, ..ClusterSpec::relaxed() };
+        ClusterSpec { nodes, impairment_seed, own_clocks, build, second_path, witness: plan.witness, ..ClusterSpec::relaxed() };
     let settings = Settings { log_keys: true, ..Settings::default() };
     let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
     let tunnels = Tunnels::connect(&bridge.client, TUNNELS)?;

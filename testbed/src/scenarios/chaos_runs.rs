@@ -41,6 +41,11 @@ pub(super) const LIST: &[Scenario] = &[
         description: "three nodes on two paths: losing one causes no takeover; an owner that loses both is taken over",
         run: paths,
     },
+    Scenario {
+        name: "n7-witness",
+        description: "two gateways and a witness: partitions and a crash",
+        run: witness,
+    },
 ];
 
 const NODES: usize = 5;
@@ -88,7 +93,12 @@ fn tiny(env: &TestEnv) -> Result {
 
 fn restored(env: &TestEnv) -> Result {
     let faults = vec![Nemesis::Restored, Nemesis::RestoredRebooted, Nemesis::RestoredMajority];
-    chaos::run(env, &Plan { nodes: 3, seed: 6, faults, load: Load::Steady })
+    chaos::run(env, &Plan { nodes: 3, seed: 6, faults, load: Load::Steady, witness: false })
+}
+
+fn witness(env: &TestEnv) -> Result {
+    let faults = vec![Nemesis::OwnerAlone, Nemesis::Bridge, Nemesis::LeaderAlone, Nemesis::Killed];
+    chaos::run(env, &Plan { nodes: 3, seed: 7, faults, load: Load::Steady, witness: true })
 }
 
 fn paths(env: &TestEnv) -> Result {
@@ -97,5 +107,5 @@ fn paths(env: &TestEnv) -> Result {
 }
 
 fn run(env: &TestEnv, seed: u64, faults: &[Nemesis], load: Load) -> Result {
-    chaos::run(env, &Plan { nodes: NODES, seed, faults: faults.to_vec(), load })
+    chaos::run(env, &Plan { nodes: NODES, seed, faults: faults.to_vec(), load, witness: false })
 }

@@ -49,6 +49,7 @@ mod radius_restrictions;
 mod redundant_paths;
 mod rekey;
 mod rekey_groups;
+mod removed_member;
 mod restore_cluster;
 mod restore_node;
 mod rolling_upgrade;
@@ -59,6 +60,8 @@ mod steps;
 mod systemd_late_address;
 mod systemd_service;
 mod wire_checks;
+mod witness;
+mod witness_distant;
 mod workers;
 
 use std::path::Path;
@@ -146,6 +149,9 @@ pub fn all() -> Vec<Scenario> {
         startup::LIST,
         catch_up::LIST,
         spare_voters::LIST,
+        witness::LIST,
+        witness_distant::LIST,
+        removed_member::LIST,
         redundant_paths::LIST,
         address_change::LIST,
         chaos_runs::LIST,

@@ -14,11 +14,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use ipsec::types::Millis;
 use node::cluster::mesh;
 use node::cluster::mesh::MeshLoop;
 use node::cluster::rpc::Rpc;
 use node::daemon::failover::FailoverConfig;
 use node::datapath::{self, Port, PortKind, UnspawnedWorker, Worker};
+use node::io::clock::{Clock, SystemClock};
 use node::io::fake::{FakeInside, FakeOutside, InsideHandle, OutsideHandle};
 use node::io::{Offload, Outside, Route};
 use raft::Options;
@@ -49,6 +51,7 @@ const UTC_START_MS: u64 = 1_735_689_600_000;
 pub struct Host {
     pub index: network::Host,
     pub disk: Disk,
+    pub witness: bool,
     /// Offset of its UTC from the true time.
     pub utc_skew_ms: i64,
     /// The machine's uptime at the start of the run.
@@ -84,7 +87,8 @@ struct Parts {
     rounds_due: u64,
     mesh: OutsideHandle,
     post: MeshSender,
-    worker: UnspawnedWorker,
+    /// `None` on a witness.
+    worker: Option<UnspawnedWorker>,
     worker_due: u64,
     outside: [(u16, OutsideHandle); 2],
     inside: InsideHandle,
@@ -112,9 +116,11 @@ impl Host {
         lobby: Lobby,
     ) -> Host {
         let address = network.lock().addresses[index];
+        let witness = network.lock().witness == Some(index);
         Host {
             index,
             disk,
+            witness,
             utc_skew_ms: 0,
             age_ms,
             address,
@@ -163,6 +169,12 @@ impl Host {
         if self.restart_at.is_some_and(|at| at <= now) {
             self.start(now, false).expect("start the process");
         }
+    }
+
+    /// Returns the reading of this machine's monotonic clock at the run's time `now`.
+    pub fn monotonic(&self, now: u64) -> Millis {
+        self.enter_clock(now);
+        SystemClock.now()
     }
 
     /// Switches this thread's simulated clocks to this machine's.
@@ -243,7 +255,8 @@ impl Host {
         }
         let (device, inside) = FakeInside::new(Offload::default());
         let worker = Worker { ports, inside: Box::new(device), shared_mac: Default::default() };
-        let (handle, reports, mut workers) = datapath::prepare(vec![worker])?;
+        let (handle, reports, mut workers) =
+            datapath::prepare(if self.witness { Vec::new() } else { vec![worker] })?;
 
         let (socket, mesh) = FakeOutside::new();
         let post = MeshSender { host: self.index, network: self.network.clone(), senders: Arc::default() };
@@ -279,7 +292,13 @@ impl Host {
             lobby: self.lobby.clone(),
             rpc: rpc.clone(),
             worker: handle,
-            wires: FailoverConfig { port, links: Arc::new(links.clone()), timing, balance_by_load: true },
+            wires: FailoverConfig {
+                port,
+                links: Arc::new(links.clone()),
+                timing,
+                balance_by_load: true,
+                witness: self.witness,
+            },
             stop: stop.subscribe(),
             progress: progress.clone(),
         };
@@ -291,7 +310,7 @@ impl Host {
             rounds_due: now,
             mesh,
             post,
-            worker: workers.remove(0),
+            worker: workers.pop(),
             worker_due: now,
             outside: outside.try_into().map_err(|_| std::io::ErrorKind::Other)?,
             inside,
@@ -347,8 +366,10 @@ impl Parts {
             let mut network = network.lock();
             sent.into_iter().for_each(|(route, octets)| network.frame(index, route.peer, octets));
         }
-        if packets || self.worker.is_woken() || now >= self.worker_due {
-            let wait = self.worker.run_once().expect("an in-memory device does not fail");
+        if let Some(worker) = &mut self.worker
+            && (packets || worker.is_woken() || now >= self.worker_due)
+        {
+            let wait = worker.run_once().expect("an in-memory device does not fail");
             self.worker_due = wait.map_or(u64::MAX, |ms| now + u64::from(ms).max(1));
             for (port, control) in &self.outside {
                 let outer = |(route, octets): (Route, _)| Sent::Outer { port: *port, to: route.peer, octets };

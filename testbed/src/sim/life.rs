@@ -17,6 +17,7 @@ use node::daemon::failover::FailoverConfig;
 use node::daemon::member;
 use node::daemon::tasks::stats;
 use node::datapath;
+use node::datapath::lease::Lease;
 use node::failover::monitor::PeerMonitor;
 use node::failover::replay_checkpoint::ReplayCheckpoints;
 use node::io::clock::{Clock, SystemClock};
@@ -76,6 +77,7 @@ pub struct Member {
     pub mailboxes: Mailboxes,
     pub observe: Observe,
     pub monitor: PeerMonitor,
+    pub lease: Lease,
     /// Handles join requests.
     pub join_server: JoinServer,
 }
@@ -139,7 +141,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
         }
         Opened::Uninitialized(uninitialized) => {
             ReplayCheckpoints::remove(&data_dir);
-            lobby.join(uninitialized, &me).await
+            lobby.join(uninitialized, &me, wires.witness).await
         }
     };
     tokio::spawn(restart_on_request(cluster.clone(), progress.end.clone()));
@@ -168,7 +170,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
     tokio::spawn(dispatch::run(reports, mailboxes.clone(), observe.clone()));
     tokio::spawn(route(gateway));
     // A node that fails to start must still be able to leave.
-    let (name, peers) = (me.name.clone(), wires.links.peers());
+    let (name, peers, lease) = (me.name.clone(), wires.links.peers(), worker.lease().clone());
     put(
         &progress.leave_context,
         LeaveContext {
@@ -185,7 +187,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
         Ok(_) => {
             let weak = cluster.downgrade();
             let join_server = JoinServer::new(peers, move || weak.upgrade(), move || clock.utc());
-            put(&progress.member, Member { cluster, mailboxes, observe, monitor, join_server });
+            put(&progress.member, Member { cluster, mailboxes, observe, monitor, lease, join_server });
         }
         // The log was closed during start-up.
         Err(_) if *stop.borrow() => {}

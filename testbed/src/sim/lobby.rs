@@ -56,9 +56,9 @@ impl Lobby {
     }
 
     /// Retries until a member admits this machine.
-    pub async fn join(&self, uninitialized: Uninitialized, me: &NewMember) -> Cluster {
+    pub async fn join(&self, uninitialized: Uninitialized, me: &NewMember, witness: bool) -> Cluster {
         let admission = loop {
-            if let Some(admission) = self.request_admission(&uninitialized, me).await {
+            if let Some(admission) = self.request_admission(&uninitialized, me, witness).await {
                 break admission;
             }
             tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
@@ -66,13 +66,18 @@ impl Lobby {
         uninitialized.join(admission).await.expect("an empty directory can be bound")
     }
 
-    async fn request_admission(&self, uninitialized: &Uninitialized, me: &NewMember) -> Option<Admission> {
+    async fn request_admission(
+        &self,
+        uninitialized: &Uninitialized,
+        me: &NewMember,
+        witness: bool,
+    ) -> Option<Admission> {
         let token = self.lock().token.clone()?;
         let key = uninitialized.joining_key(&token.ca_fingerprint).expect("store the joining key");
         let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
         let from = raft::state::addresses::first(&me.address).parse().expect("machines have addresses");
         self.lock().pending.push_back((theirs, from));
-        let applicant = Applicant { me, key: &key, token: &token };
+        let applicant = Applicant { me, key: &key, token: &token, witness };
         // On any error, the administrator retries.
         request_admission_over(ours, "a member", &applicant, JOIN_REQUEST_TIMEOUT).await.ok()
     }

@@ -10,6 +10,7 @@
 //!   world      one run                          faults     fault injection
 //!   series     many runs, and their totals      checker    the invariants, checked at every step
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
+//!   witness_timing   takeover times with a distant witness
 //! ```
 //!
 //! This is a separate program, because `libc` replaces three functions of the C library. Each run is its own process,
@@ -31,6 +32,7 @@ mod restore;
 mod rng;
 mod self_test;
 mod series;
+mod witness_timing;
 mod world;
 
 use std::process::ExitCode;
@@ -71,6 +73,9 @@ struct Arguments {
     /// Also disable each protocol rule in turn, until the checker reports a violation
     #[arg(long)]
     mutants: bool,
+    /// Instead of a series, compare takeover times with and without a witness 25 ms away
+    #[arg(long, conflicts_with_all = ["seed", "profile"])]
+    witness: bool,
     /// Run one seed of a series and print its outcome as JSON
     #[arg(long, hide = true)]
     alone: bool,
@@ -88,7 +93,7 @@ fn log_nodes(filter: String) {
 }
 
 fn main() -> ExitCode {
-    let Arguments { seed, log, from, seeds, twice, storm, profile, planted, mutants, alone, plant } =
+    let Arguments { seed, log, from, seeds, twice, storm, profile, planted, mutants, witness, alone, plant } =
         Arguments::parse();
     profile.choose();
     if let Some(filter) = log {
@@ -105,6 +110,7 @@ fn main() -> ExitCode {
             println!("{run}");
             run.violations.is_empty()
         }
+        None if witness => witness_timing::check(from),
         None => {
             Plan { from, seeds, twice, storm }.execute()
                 && (!planted || self_test::check_injected(from))

@@ -40,6 +40,9 @@ const MEMBERSHIP_CHECK_MS: u64 = 5;
 /// Delay caused by a lost TCP segment: Linux's minimum retransmission timeout.
 const RETRANSMIT_MS: u64 = 200;
 
+/// The delay to and from the witness. With the step of a good path, its round trip is 26 ms in profile `lan`.
+const WITNESS_DELAY_MS: u64 = 12;
+
 /// Maximum number of datagrams queued for a process that does not read them.
 const BUFFER_MAX: usize = 2_000;
 
@@ -130,6 +133,8 @@ pub struct Network {
     /// The number of networks between the machines: one or two.
     pub networks: usize,
     pub path_loss: Option<PathLoss>,
+    /// The witness, if there is one. Its paths have `WITNESS_DELAY_MS` in addition to their quality.
+    pub witness: Option<Host>,
     /// Datagrams between nodes that the checker has not seen yet.
     pub tapped: Vec<Vec<u8>>,
     connections: Vec<Vec<Connection>>,
@@ -164,6 +169,7 @@ impl SharedNetwork {
             addresses: (0..hosts).map(|host| paths::address(host, 0)).collect(),
             networks,
             path_loss: None,
+            witness: None,
             connections: (0..hosts).map(|_| (0..hosts).map(|_| connection()).collect()).collect(),
             inboxes: (0..hosts).map(|_| BTreeMap::new()).collect(),
             sessions: BTreeMap::new(),
@@ -251,10 +257,17 @@ impl Network {
         (self.nodes[host], self.members[host]) = (None, None);
     }
 
+    /// Returns the quality of a path, including the distance of the witness.
+    fn path(&self, from: Host, to: Host) -> PathQuality {
+        let path = self.paths[from][to];
+        let distance = if [Some(from), Some(to)].contains(&self.witness) { WITNESS_DELAY_MS } else { 0 };
+        PathQuality { delay_ms: (path.delay_ms.0 + distance, path.delay_ms.1 + distance), ..path }
+    }
+
     /// Sends a datagram from one node to another.
     pub fn frame(&mut self, from: Host, to: SocketAddr, octets: Vec<u8>) {
         let Some((host, network)) = self.locate(to) else { return };
-        let mut path = self.paths[from][host];
+        let mut path = self.path(from, host);
         path.severed |= self.is_lost(network, from, host);
         let from = paths::address(from, network);
         self.datagram(path, host, || Delivery::Frame { from, octets: octets.clone() });
@@ -282,7 +295,7 @@ impl Network {
     /// Sends a message, in either direction, on the connection from `dialler` to `accepter`.
     pub fn message(&mut self, dialler: Host, accepter: Host, to: Host, delivery: Delivery) {
         let from = if to == dialler { accepter } else { dialler };
-        let path = self.paths[from][to];
+        let path = self.path(from, to);
         if path.severed || self.is_lost(self.connections[dialler][accepter].network, from, to) {
             self.connections[dialler][accepter].held.push_back((to, delivery));
             return;

@@ -37,6 +37,9 @@ const SETTLE_TIMEOUT_MS: u64 = 15_000;
 /// How long everything must stay healthy at the end.
 const HEALTHY_FOR_MS: u64 = 1_000;
 
+/// With a seed that is a multiple of this, the last machine is a witness.
+const WITNESS_EVERY: u64 = 3;
+
 /// Number of recent client packets that an attacker keeps for replay.
 const RECORDED: usize = 256;
 
@@ -79,9 +82,16 @@ struct ClientDatagram {
 impl World {
     /// Creates a run in `dir`, which must be empty and not shared. `verbose` prints a line for each event.
     pub fn new(seed: u64, dir: &Path, verbose: bool) -> World {
+        World::with_machines(seed, None, dir, verbose)
+    }
+
+    /// Like `new`. `fixed` is the number of machines and whether the last is a witness; by default the seed decides.
+    pub fn with_machines(seed: u64, fixed: Option<(usize, bool)>, dir: &Path, verbose: bool) -> World {
         let mut rng = SimRng::derive(seed, "world");
-        let machines = [3, 3, 3, 4, 5][rng.index(5)];
+        let drawn = ([3, 3, 3, 4, 5][rng.index(5)], seed.is_multiple_of(WITNESS_EVERY));
+        let (machines, witness) = fixed.unwrap_or(drawn);
         let network = SharedNetwork::new(seed, machines, 1 + SimRng::derive(seed, "paths").index(2));
+        network.lock().witness = witness.then_some(machines - 1);
         let (checker, lobby) = (checker::SharedChecker::default(), Lobby::default());
         let hosts = (0..machines).map(|index| {
             let disk = Disk::new(SimRng::derive(seed, &format!("disk {index}")), checker.clone());
@@ -154,7 +164,7 @@ impl World {
     }
 
     /// Forms a cluster of all machines and configures it.
-    fn form(&mut self) -> bool {
+    pub fn form(&mut self) -> bool {
         (0..self.hosts.len()).for_each(|host| self.start(host));
         let all = self.hosts.len();
         let formed = self.run_until(FORM_TIMEOUT_MS, |world| {
@@ -377,7 +387,9 @@ impl World {
             true => {
                 let network = self.network.lock();
                 let is_up = |host: &usize| {
-                    network.states[*host] == HostState::Running && network.nodes[*host].is_some()
+                    network.states[*host] == HostState::Running
+                        && network.nodes[*host].is_some()
+                        && !self.hosts[*host].witness
                 };
                 let up: Vec<usize> = (0..self.hosts.len()).filter(is_up).collect();
                 up.get(client % up.len().max(1)).copied().unwrap_or(self.holder)

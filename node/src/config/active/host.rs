@@ -26,8 +26,9 @@ pub struct Host {
 }
 
 impl Host {
-    /// Reads the addresses and settings of this machine.
+    /// Reads the addresses and settings of this machine. Those of a witness restrict no configuration.
     pub async fn read(config: &NodeConfig) -> Result<Host, NetlinkError> {
+        let Some(config) = &config.interfaces else { return Ok(Host::default()) };
         let service = |link: &Link| link.addresses.iter().map(|it| (it.ip, it.prefix)).collect();
         let addresses = Netlink::open()?.addresses().await?.into_iter().map(|own| (own.ip, own.prefix));
         let mut connected: Vec<OnLink> = addresses.filter(|own| !is_host_address(own)).collect();

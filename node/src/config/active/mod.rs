@@ -159,7 +159,7 @@ impl CurrentGateway {
         if !fatal.is_empty() {
             return (None, fatal);
         }
-        let addresses = self.0.node.iter().flat_map(|node| &node.outside.addresses).map(|it| it.ip).collect();
+        let addresses = self.0.node.iter().flat_map(NodeConfig::outside_addresses).map(|it| it.ip).collect();
         (Some(Gateway { addresses, ..gateway }), exceeded)
     }
 

@@ -144,7 +144,7 @@ fn new_conflicts(
 ) -> Vec<String> {
     let members = conflicts::members(state);
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (&node, node_stats) in nodes {
+    for (&node, node_stats) in nodes.iter().filter(|(node, _)| !state.members().is_witness(**node)) {
         let host = node_stats.host().unwrap_or_default();
         let of = |gateway| -> BTreeSet<Conflict> {
             let older = node_stats

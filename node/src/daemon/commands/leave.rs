@@ -24,7 +24,7 @@ use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::StatsRequest;
 use crate::control::ControlResult;
 use crate::daemon::Daemon;
-use crate::daemon::commands::membership::LOSE_QUORUM;
+use crate::daemon::commands::membership::{LOSE_QUORUM, check_not_last_gateway};
 use crate::daemon::commands::status::Overview;
 use crate::datapath::DatapathHandle;
 use crate::error::{Exit, UserError};
@@ -170,10 +170,8 @@ fn remaining_quorum(overview: &Overview, node: NodeId) -> api::Quorum {
         *voter != node && member.is_some_and(|member| member.suffrage == Suffrage::Voter)
     };
     let others = || overview.raft.voters.iter().filter(|voter| stays(voter));
-    api::Quorum::of(
-        others().count() as u32,
-        others().filter(|voter| overview.replicates(**voter)).count() as u32,
-    )
+    let up = others().filter(|voter| overview.replicates(**voter)).count();
+    api::Quorum::of(others().count() as u32, up as u32).with_gateways(overview.gateways(others()))
 }
 
 fn check_safe_to_leave(
@@ -188,6 +186,7 @@ fn check_safe_to_leave(
             .hint("add another node:  pontoon token create, then pontoon join on it")
             .hint("to destroy the cluster: stop the daemon and delete its data directory"));
     }
+    check_not_last_gateway(&overview.state, overview.raft.node)?;
     if quorum.has_quorum || accept_risk.iter().any(|risk| risk == LOSE_QUORUM) {
         return Ok(());
     }

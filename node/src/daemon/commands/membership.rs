@@ -1,4 +1,4 @@
-//! Membership commands: creating join tokens, joining a cluster, and removing a dead member.
+//! Membership commands: creating join tokens, joining a cluster, promoting a learner, and removing a dead member.
 //!
 //! ```text
 //!   join   key on disk ─> request (retried on transient errors) ─> directory bound ─> member: learner, then voter
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use ipsec::types::Millis;
 use raft::Cluster;
 use raft::join::{Applicant, JoinError, JoinServer, JoinToken, RefusalKind};
-use raft::state::{Command, CreateToken, NodeId, State, Suffrage};
+use raft::state::{Command, CreateToken, Member, NodeId, State, Suffrage};
 use raft::store::Peer;
 
 use crate::api;
@@ -38,6 +38,8 @@ pub const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time allowed for a removal to reach Raft's membership configuration.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for a learner to get its vote.
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Values of `--accept-risk`: for a departure that leaves too few live voters, and for removing a running node.
@@ -105,7 +107,7 @@ impl Daemon {
         let key = uninitialized
             .joining_key(&token.ca_fingerprint)
             .map_err(|error| open_error(&self.config, error.into()))?;
-        let applicant = Applicant { me: &me, key: &key, token: &token };
+        let applicant = Applicant { me: &me, key: &key, token: &token, witness: self.config.is_witness() };
         let started = Instant::now();
         let admission = loop {
             match raft::join::request_admission(&address, &applicant, JOIN_REQUEST_TIMEOUT).await {
@@ -116,7 +118,7 @@ impl Daemon {
                 }
                 Err(error) => {
                     tracing::warn!(%address, %error, "cannot join the cluster");
-                    return Err(join_error(&error));
+                    return Err(join_error(&error, applicant.witness));
                 }
             }
         };
@@ -165,6 +167,33 @@ impl Daemon {
         }
     }
 
+    /// Makes a learner a voter, and waits until it votes. Idempotent.
+    pub async fn promote_member(&self, node: String) -> ControlResult<api::Promoted> {
+        let cluster = self.member()?;
+        let Member { id, name, suffrage, .. } = self.find_node(&cluster, Some(&node))?;
+        let promoted = suffrage == Suffrage::Learner;
+        if promoted {
+            if !self.overview(StatsRequest::default()).await?.replicates(id) {
+                return Err(UserError::failed(format!("{name} is down or has not caught up"))
+                    .why("a voter that does not replicate makes the cluster tolerate fewer failures")
+                    .hint("pontoon members"));
+            }
+            propose(&cluster, Command::SetSuffrage { node: id, suffrage: Suffrage::Voter }).await?;
+        }
+        let votes = async {
+            while !matches!(&cluster.status().voter_sets[..], [voters] if voters.contains(&id)) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(PROMOTE_TIMEOUT, votes).await.map_err(|_| {
+            UserError::timed_out(format!("{name} does not vote yet"))
+                .why("the leader completes the promotion when the node has caught up")
+                .hint(format!("pontoon members promote {name}   (again, to wait for completion)"))
+        })?;
+        let api::Quorum { voters, spare, .. } = self.overview(StatsRequest::default()).await?.quorum();
+        Ok(api::Promoted { node: name, id: id.0, promoted, voters, spare })
+    }
+
     pub async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> ControlResult<api::Removed> {
         let accepts = |risk: &str| accept_risk.iter().any(|it| it == risk);
         let cluster = self.member()?;
@@ -178,6 +207,7 @@ impl Daemon {
                 return wait_until_removed(&cluster, id, name).await;
             }
         };
+        check_not_last_gateway(&cluster.state(), member.id)?;
         let overview = self.overview(StatsRequest::default()).await?;
         if overview.is_up(member.id) && !accepts(NODE_IS_UP) {
             return Err(UserError::new(Exit::Dangerous, format!("refused: {} is up", member.name))
@@ -202,6 +232,16 @@ impl Daemon {
         propose(&cluster, Command::RemoveMember { node: member.id }).await?;
         wait_until_removed(&cluster, member.id, member.name).await
     }
+}
+
+/// Refuses the departure of `node` if all remaining voters would be witnesses. No `--accept-risk` overrides this.
+pub(super) fn check_not_last_gateway(state: &State, node: NodeId) -> Result<(), UserError> {
+    let members = state.members();
+    let is_last = members.is_last_gateway(node) && members.iter().any(|member| member.witness);
+    let Some(member) = members.get(node).filter(|_| is_last) else { return Ok(()) };
+    Err(UserError::new(Exit::Dangerous, format!("refused: {} is the only gateway", member.name))
+        .why("a witness cannot serve tunnels")
+        .hint("add a gateway first:  pontoon token create, then pontoon join on it"))
 }
 
 /// Finds, by name or ID, a removed member that is still in Raft's membership.
@@ -245,9 +285,14 @@ fn vote(suffrage: Suffrage) -> Vote {
     }
 }
 
-fn join_error(error: &JoinError) -> UserError {
+fn join_error(error: &JoinError, witness: bool) -> UserError {
     let failure = |exit| UserError::new(exit, "this node could not join the cluster").why(error);
     match error {
+        // An older member reports the version of the join protocol, and a newer one that of the cluster.
+        JoinError::Refused { kind: RefusalKind::Final, why } if witness && why.contains("version") => {
+            failure(Exit::Failed)
+                .hint("install this release on all members, then run `pontoon upgrade` on one")
+        }
         JoinError::Unreachable { .. } | JoinError::Tls { .. } => {
             failure(Exit::Failed).hint("the `advertise` address of a member, as HOST:PORT")
         }

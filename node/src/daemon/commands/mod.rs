@@ -60,6 +60,7 @@ impl Backend for Daemon {
                 config_revision: 0,
                 last_handover: None,
                 health: self.observe.health(),
+                witness: self.config.is_witness(),
             });
         }
         let overview = self.overview(StatsRequest { digest: true, ..StatsRequest::default() }).await?;
@@ -74,6 +75,7 @@ impl Backend for Daemon {
             config_revision: state.configuration().map_or(0, |configuration| configuration.revision),
             last_handover: last_handover(self.observe.events()),
             health: self.observe.health(),
+            witness: self.config.is_witness(),
         })
     }
 
@@ -123,6 +125,10 @@ impl Backend for Daemon {
 
     async fn remove_member(&self, node: String, accept_risk: Vec<String>) -> ControlResult<api::Removed> {
         Daemon::remove_member(self, node, accept_risk).await
+    }
+
+    async fn promote_member(&self, node: String) -> ControlResult<api::Promoted> {
+        Daemon::promote_member(self, node).await
     }
 
     async fn leave(&self, timeout: Duration, accept_risk: Vec<String>) -> ControlResult<api::Left> {
@@ -259,9 +265,7 @@ impl Backend for Daemon {
         let done = drain::drain(&cluster, &self.rpc, node.id, wanted, timeout).await?;
         let overview = self.overview(StatsRequest::default()).await?;
         let share = |status: api::NodeStatus| api::Share { node: status.name, segments: status.segments };
-        let quorum = overview.quorum();
-        let votes = overview.raft.voters.contains(&node.id) && overview.replicates(node.id);
-        let without = api::Quorum::of(quorum.voters, quorum.up - quorum.lagging - u32::from(votes));
+        let without = overview.quorum_while_stopped(node.id);
         Ok(api::Drained {
             node: node.name,
             segments: done.segments as u32,
@@ -293,9 +297,11 @@ impl Backend for Daemon {
             UserError::no_quorum(format!("segment {segment} is not currently served by any node"))
                 .hint("pontoon segments")
         })?;
-        if !cluster.status().voters.contains(&to.id) {
-            return Err(UserError::failed(format!("{} is not a voter: only voters own segments", to.name))
-                .hint("pontoon members"));
+        if to.witness || !cluster.status().voters.contains(&to.id) {
+            let why = if to.witness { "a witness: only gateways" } else { "not a voter: only voters" };
+            return Err(
+                UserError::failed(format!("{} is {why} own segments", to.name)).hint("pontoon members")
+            );
         }
         if to.draining != Draining::No {
             return Err(UserError::failed(format!("{} is drained", to.name))
@@ -379,7 +385,7 @@ impl Backend for Daemon {
         if !self.gateway.is_up_to_date(&state) || self.gateway.is_unusable() {
             return Ready::No("the configuration is not active yet".into());
         }
-        if !self.steering_up() {
+        if !self.steering_up() && !self.config.is_witness() {
             return Ready::No("the service addresses are not up yet".into());
         }
         if let Some(reason) = self.observe.unready() {

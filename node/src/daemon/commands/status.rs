@@ -68,7 +68,21 @@ impl Overview {
     pub fn quorum(&self) -> api::Quorum {
         let up = || self.raft.voters.iter().filter(|voter| self.is_up(**voter));
         let lagging = up().filter(|voter| !self.replicates(**voter)).count();
-        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32).with_lagging(lagging as u32)
+        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32)
+            .with_lagging(lagging as u32)
+            .with_gateways(self.gateways(up()))
+    }
+
+    /// Returns the quorum of the replicating voters if `node` stops but remains a member.
+    pub fn quorum_while_stopped(&self, node: NodeId) -> api::Quorum {
+        let up = || self.raft.voters.iter().filter(|voter| **voter != node && self.replicates(**voter));
+        api::Quorum::of(self.raft.voters.len() as u32, up().count() as u32).with_gateways(self.gateways(up()))
+    }
+
+    /// Returns the number of replicating gateways among `voters`.
+    pub fn gateways<'a>(&self, voters: impl Iterator<Item = &'a NodeId>) -> u32 {
+        voters.filter(|voter| self.replicates(**voter) && !self.state.members().is_witness(**voter)).count()
+            as u32
     }
 
     pub fn leader(&self) -> Option<String> {
@@ -94,6 +108,7 @@ impl Overview {
             child_sas: sas.children,
             applied: stats.map(|stats| stats.applied),
             digest: stats.map(|stats| hex::encode(&stats.digest)),
+            witness: member.witness,
         }
     }
 
@@ -118,6 +133,7 @@ impl Overview {
                 speaks: member.max_version,
                 replicating: stats.map(|_| self.replicates(member.id)),
                 snapshot: self.snapshot(member.id),
+                witness: member.witness,
             }
         };
         self.state.members().iter().map(member).chain(self.joining()).collect()
@@ -142,6 +158,7 @@ impl Overview {
             speaks: raft::state::supported_version(),
             replicating: Some(false),
             snapshot: self.snapshot(node),
+            witness: false,
         })
     }
 
@@ -228,10 +245,10 @@ impl Overview {
 }
 
 impl Overview {
-    /// Returns the other members that may not enforce RADIUS restrictions.
+    /// Returns the other gateways that may not enforce RADIUS restrictions.
     pub fn restriction_support(&self) -> Support {
         let mut support = Support::default();
-        for member in self.state.members().iter().filter(|member| member.id != self.raft.node) {
+        for member in self.state.members().gateways().filter(|member| member.id != self.raft.node) {
             match self.stats.get(&member.id) {
                 Some(stats) if stats.checks_restrictions => {}
                 Some(_) => support.outdated.push(member.name.clone()),

@@ -167,7 +167,7 @@ impl Forwarding {
 
     /// Builds or removes the table if the ports have changed. A single node has none.
     fn reconcile(&mut self) -> io::Result<()> {
-        let is_alone = self.cluster.state().members().len() < 2;
+        let is_alone = self.cluster.state().members().gateways().count() < 2;
         let wanted = if is_alone { PerSide::default() } else { self.context.ports.get() };
         let is_retry_due = self.failure.as_ref().is_some_and(|(_, at)| at.elapsed() >= RETRY_DELAY);
         let is_damaged = self.forwarder.is_installed() && !self.forwarder.is_intact();
@@ -278,7 +278,7 @@ impl Forwarding {
             return Ok(());
         }
         let state = self.cluster.state();
-        let others = state.members().iter().filter(|member| member.id != self.cluster.node());
+        let others = state.members().gateways().filter(|member| member.id != self.cluster.node());
         self.peers.set_members(&others.map(|member| (member.id, member.incarnation)).collect());
         let owners = Ingress::ALL.map(|side| {
             let proven = self.peers.proven(side);

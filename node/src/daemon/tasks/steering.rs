@@ -170,7 +170,7 @@ impl AddressTask<'_> {
     }
 
     fn is_alone(&self) -> bool {
-        self.context.member.get().is_none_or(|cluster| cluster.state().members().len() < 2)
+        self.context.member.get().is_none_or(|cluster| cluster.state().members().gateways().count() < 2)
     }
 
     /// Checks host settings that are harmless on a single node but break a cluster, where standbys would also respond

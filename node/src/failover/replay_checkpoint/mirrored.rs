@@ -58,7 +58,7 @@ pub async fn send(
         let mut applied = cluster.applied();
         // A round never awaits, so it runs on one thread and its CPU time can be measured.
         let (started, now, state) = (thread_time(), Instant::now(), cluster.state());
-        let others = state.members().iter().filter(|member| member.id != me).map(|member| {
+        let others = state.members().gateways().filter(|member| member.id != me).map(|member| {
             let (incarnation, reconnects) = (member.incarnation, peer_monitor.reconnects(member.id));
             (member.id, Recipient { incarnation, reconnects })
         });

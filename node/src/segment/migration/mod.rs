@@ -153,6 +153,9 @@ impl Migrator {
     }
 
     async fn handle_request(&self, from: NodeId, request: MigrateRequest) -> Result<(), String> {
+        if self.cluster.state().members().is_witness(self.cluster.node()) {
+            return Err("a witness takes no part in moves".into());
+        }
         let unreadable = || "malformed request".to_owned();
         match request.kind.ok_or_else(unreadable)? {
             wire::Kind::Give(give) => {

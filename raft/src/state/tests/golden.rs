@@ -42,6 +42,7 @@ fn commands() -> Vec<(&'static str, Command)> {
             "add-member",
             Command::AddMember(AddMember { replaces: Some(NodeId(5)), ..add_with("edge-2", OPEN) }),
         ),
+        ("add-witness", Command::AddWitness(add_with("witness", OPEN))),
         ("incarnate", start_after(RUN_A, NodeId(5), RUN_B)),
         ("remove-member", Command::RemoveMember { node: NodeId(5) }),
         ("assign", Command::Assign(Assign { standby: Some(NodeId(5)), takeover: Some(takeover), ..assign })),

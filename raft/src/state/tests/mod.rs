@@ -7,6 +7,7 @@ mod rules;
 mod sas;
 mod stale;
 mod tokens;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -226,7 +226,7 @@ impl Group {
     }
 
     async fn request_join(&self, me: &NewMember, key: &pki::NodeKey) -> Admission {
-        let applicant = Applicant { me, key, token: &self.token };
+        let applicant = Applicant { me, key, token: &self.token, witness: false };
         let started = Instant::now();
         loop {
             let host =

@@ -8,6 +8,7 @@ use tokio_rustls::client::TlsStream;
 use super::super::frame::{self, GREETING_LEN_MAX};
 use super::super::message::{Body, Empty, Frame, Hello, Welcome};
 use super::super::tls::{ALPN_MEMBER, EXPORTER_LABEL, VERSION};
+use super::super::{Lane, Session};
 use super::*;
 
 /// Connects with `credentials` and sends `hello`. Returns the stream and the response.

@@ -38,6 +38,7 @@ pub mod switch;
 pub mod systemd;
 pub mod test_client;
 pub mod unauthenticated;
+pub mod unprivileged;
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -239,6 +240,7 @@ impl World {
             build: Build::Current,
             site: Site::First,
             workers: None,
+            witness: false,
             dir: self.path("node"),
         }
     }

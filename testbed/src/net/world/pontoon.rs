@@ -14,7 +14,9 @@ use serde_json::Value;
 use super::account::LOG_FILTER;
 use super::netns::Netns;
 use super::site::Site;
-use super::{INNER_DEVICE, INSIDE, INSIDE6, OUTER_DEVICE, SERVICE, World, clock, eventually, http};
+use super::{
+    INNER_DEVICE, INSIDE, INSIDE6, OUTER_DEVICE, SERVICE, World, clock, eventually, http, unprivileged,
+};
 use crate::ensure;
 use crate::support::exec;
 use crate::support::exec::Daemon;
@@ -47,6 +49,8 @@ pub struct Machine {
     pub site: Site,
     /// The number of workers. `None` means that of `PONTOON_WORKERS`, or else the default.
     pub workers: Option<usize>,
+    /// Whether it is a witness, which runs without privileges.
+    pub witness: bool,
     /// The directory for its files; created when the node starts.
     pub dir: PathBuf,
 }
@@ -127,9 +131,11 @@ impl Pontoon {
     }
 
     fn run(&mut self) -> Result {
-        let program =
-            if self.build == Build::Released { crate::support::released::program()? } else { program()? };
-        let mut command = self.inside(&program);
+        let program = if self.build == Build::Released { crate::support::released::program()? } else { program()? };
+        let mut command = match self.machine.witness {
+            true => unprivileged::command(&self.machine.namespace, &program, &self.machine.dir)?,
+            false => self.inside(&program),
+        };
         command.arg("run").arg("--config").arg(self.machine.dir.join("node.toml"));
         let filter = if MEASURED.get().is_some() { "info" } else { LOG_FILTER };
         command.env("RUST_BACKTRACE", "1").env("RUST_LOG", filter);
@@ -151,6 +157,10 @@ impl Pontoon {
 
     fn clock(&self) -> PathBuf {
         self.machine.dir.join("clock")
+    }
+
+    pub fn is_witness(&self) -> bool {
+        self.machine.witness
     }
 
     pub fn has_own_clock(&self) -> bool {
@@ -389,15 +399,8 @@ fn node_toml(machine: &Machine) -> String {
         None => format!(r#""{advertise}:7400""#),
         Some(second) => format!(r#"["{advertise}:7400", "{second}:7400"]"#),
     };
-    format!(
-        r#"name      = "{name}"
-advertise = {advertise}
-data_dir  = "{dir}/data"
-{workers}
-[control]
-socket = "{dir}/control.sock"
-http   = "{METRICS}"
-
+    let gateway = format!(
+        r#"{workers}
 [outside]
 device   = "{OUTER_DEVICE}"
 address  = ["{service}/24"]
@@ -408,6 +411,17 @@ device   = "{INNER_DEVICE}"
 address  = ["{inside}/24", "{inside6}/64"]
 steering = "{steering}"
 tun      = "pontoon0"
+"#
+    );
+    let role = if machine.witness { "role      = \"witness\"\n" } else { &gateway };
+    format!(
+        r#"name      = "{name}"
+advertise = "{advertise}:7400"
+data_dir  = "{dir}/data"
+{role}
+[control]
+socket = "{dir}/control.sock"
+http   = "{METRICS}"
 
 [timing]
 profile  = "{profile}"

@@ -228,7 +228,11 @@ fn cover() -> Result {
 
 /// Runs a slice of `cargo sim`. The full tier adds seeds, an injected violation of each invariant, and the mutants.
 fn simulate(full: bool) -> Result {
-    let mut command = Command::new(exec::own_program()?.with_file_name("sim"));
+    let program = exec::own_program()?.with_file_name("sim");
+    if full {
+        print!("{}", exec::run(Command::new(&program).arg("--witness"))?);
+    }
+    let mut command = Command::new(program);
     command.args(["--storm", "6", "--twice", "1"]);
     command.args(if full { &["--seeds", "50", "--planted", "--mutants"][..] } else { &["--seeds", "12"] });
     // In memory, its files do not delay the fsync calls of the scenarios that run beside it.

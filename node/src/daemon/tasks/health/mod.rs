@@ -212,6 +212,15 @@ fn cluster_health(observe: &Observe, overview: &Overview) {
         .map(|member| member.name.as_str())
         .collect();
     observe.check(HealthCode::NodeDown, !down.is_empty(), || format!("no response from {}", down.join(", ")));
+    let state = &overview.state;
+    let unserved = Segment::all().filter(|&segment| !state.segment(segment).state.is_served()).count();
+    // Witnesses cannot take over, so the log still names the failed owners.
+    let only_witnesses =
+        !down.is_empty() && !state.members().gateways().any(|member| overview.is_up(member.id));
+    observe.check(HealthCode::SegmentsUnowned, unserved > 0 || only_witnesses, || match unserved {
+        0 => "no gateway responds, and a witness serves no segments".to_owned(),
+        _ => format!("{unserved} segments have no owner"),
+    });
     let versions: BTreeSet<&str> =
         overview.state.members().iter().map(|member| member.software.as_str()).collect();
     observe.check(HealthCode::MixedVersions, versions.len() > 1, || {
@@ -256,10 +265,13 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     observe.check(HealthCode::LegacySuites, !legacy.is_empty(), || {
         format!("SHA-1 and 1024-bit groups are accepted by {}", legacy.join(", "))
     });
-    let unserved = Segment::all().filter(|&segment| !state.segment(segment).state.is_served()).count();
-    observe.check(HealthCode::SegmentsUnowned, unserved > 0, || format!("{unserved} segments have no owner"));
-    let even = raft.voters.len().is_multiple_of(2);
-    observe.check(HealthCode::EvenVoters, even, || format!("there are {} voters", raft.voters.len()));
+    let voters = raft.voters.len();
+    observe.check(HealthCode::EvenVoters, voters > 0 && voters.is_multiple_of(2), || match voters {
+        2 => {
+            "there are 2 voters, so the cluster tolerates no failure: it stops if either one fails".to_owned()
+        }
+        _ => format!("there are {voters} voters, which tolerate no more failures than {}", voters - 1),
+    });
     let slow = cluster.timings().fsync.quantile(0.99).filter(|time| *time > SLOW_FLUSH);
     observe.check(HealthCode::DiskSlow, slow.is_some(), || {
         format!("a flush takes {} ms at the 99th percentile", slow.unwrap_or_default().as_millis())

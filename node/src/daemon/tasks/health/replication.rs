@@ -30,7 +30,13 @@ fn check_quorum(observe: &Observe, overview: &Overview) {
     let lone = overview.state.members().len() == 1;
     observe.check(HealthCode::Lone, lone, || "the cluster has one node and tolerates no failure");
     observe.check(HealthCode::NoSpare, can_commit && spare == 0 && !lone, || {
-        format!("{}: the cluster tolerates no further failure", count())
+        match overview.gateways(overview.raft.voters.iter()) {
+            0 | 1 if up - lagging > voters / 2 + 1 => {
+                "no gateway is spare, and a witness cannot take over".to_owned()
+            }
+            _ if voters == 2 => format!("{}: the cluster tolerates no failure", count()),
+            _ => format!("{}: the cluster tolerates no further failure", count()),
+        }
     });
     observe.check(HealthCode::VoterLagging, lagging > 0, || {
         let name = |node| overview.name(node).unwrap_or_else(|| format!("node {node}"));

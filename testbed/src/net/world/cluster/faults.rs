@@ -185,6 +185,6 @@ impl Cluster {
     }
 }
 
-fn on_link(edge: Edge) -> Port {
+pub(super) fn on_link(edge: Edge) -> Port {
     Port::new(Net::Link, &edge.to_string())
 }

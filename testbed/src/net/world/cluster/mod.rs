@@ -16,6 +16,7 @@ mod faults;
 mod forwarding;
 pub mod paths;
 pub mod restore;
+mod witness;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -79,6 +80,8 @@ pub struct ClusterSpec {
     pub site: Site,
     /// The number of workers of the first nodes. The others use the default.
     pub workers: &'static [usize],
+    /// Whether the last node is a witness.
+    pub witness: bool,
 }
 
 impl Default for ClusterSpec {
@@ -95,6 +98,7 @@ impl Default for ClusterSpec {
             build: Build::Current,
             site: Site::First,
             workers: &[],
+            witness: false,
         }
     }
 }
@@ -253,6 +257,7 @@ impl Cluster {
             build: spec.build,
             site,
             workers: spec.workers.get(edge.0).copied(),
+            witness: spec.witness && edge.0 + 1 == spec.nodes,
         })?);
         self.machines.push(machine);
         Ok(())
@@ -381,11 +386,11 @@ impl Cluster {
         })
     }
 
-    /// Waits until every present node owns a segment, as after a node has rejoined.
+    /// Waits until every present gateway owns a segment, as after a node has rejoined.
     pub fn wait_balanced(&self) -> Result {
         eventually(SETTLE_TIMEOUT, || {
             let placement = self.placement()?;
-            for edge in self.present() {
+            for edge in self.gateways().filter(|edge| !self.absent.contains(edge)) {
                 let owned = placement.iter().filter(|place| place.owner == Some(edge)).count();
                 ensure!(owned > 0, "{edge} owns no segments");
             }

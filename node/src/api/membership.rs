@@ -1,0 +1,72 @@
+//! The results of the commands that change the membership.
+
+use serde::{Deserialize, Serialize};
+
+use super::{SnapshotProgress, Vote};
+
+/// The result of `token create`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TokenCreated {
+    pub token: String,
+    pub uses: u32,
+    /// The role of nodes that join with this token.
+    pub role: Vote,
+    /// RFC 3339.
+    pub expires_at: String,
+    /// The address of the node that created the token, for use with `join`.
+    pub address: String,
+}
+
+/// The result of `join`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Joined {
+    pub cluster: String,
+    pub node: String,
+    pub id: u64,
+    /// False if the node was already a member.
+    pub joined: bool,
+}
+
+/// The progress of a joining node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct JoinProgress {
+    pub applied: Option<u64>,
+    pub vote: Option<Vote>,
+    /// True once the node has its intended role.
+    pub caught_up: bool,
+    /// Number of committed entries not yet applied; `None` until the leader has contacted the node.
+    pub behind: Option<u64>,
+    /// Progress of the snapshot that the node is receiving.
+    pub snapshot: Option<SnapshotProgress>,
+}
+
+/// The result of `members promote`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Promoted {
+    pub node: String,
+    pub id: u64,
+    /// False if the node was already a voter.
+    pub promoted: bool,
+    pub voters: u32,
+    /// Number of voter failures that the cluster now tolerates.
+    pub spare: u32,
+}
+
+/// The result of `members remove`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Removed {
+    pub node: String,
+    pub id: u64,
+}
+
+/// The result of `leave`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Left {
+    pub node: String,
+    /// The cluster that the node left; `None` if it was not a member.
+    pub cluster: Option<String>,
+    /// Number of remaining voters; 0 if unknown because the node had already been removed.
+    pub voters: u32,
+    /// Number of voter failures that the remaining cluster tolerates.
+    pub spare: u32,
+}

@@ -1,0 +1,142 @@
+//! Failover with a witness, which may be a long round trip away from the gateways.
+//!
+//! | rule | without it, in profile `lan` with a round trip of 25 ms |
+//! |---|---|
+//! | A lease from a witness starts when its acknowledgement arrives, at most half a lease after the probe was sent. A takeover waits that much longer for a witness's grant. | The survivor's lease of 60 ms would lapse after 20 ms of jitter, not 45 ms. |
+//! | A gateway replaces a silent leader at once if witnesses confirm the silence. | It would wait for the leader's lease, and then need a round trip for the pre-vote. |
+//! | A witness that was elected transfers leadership to a gateway. | Every commit of a gateway would take two round trips. |
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use ipsec::types::Millis;
+use raft::state::{Draining, Member, Members, NodeId, State, Suffrage};
+use raft::{Cluster, Role};
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+use crate::cluster::rpc::{Method, Rpc};
+use crate::cluster::stats::{self, NodeStats, StatsRequest};
+use crate::failover::liveness::{Liveness, PeerState};
+use crate::failover::monitor::PeerMonitor;
+use crate::failover::placement::LAG_ENTRIES_MAX;
+use crate::failover::takeover;
+use crate::proto::{SilenceRequest, SilenceResponse};
+use crate::runtime::actor;
+
+#[cfg(test)]
+mod tests;
+
+/// Interval at which a witness checks whether it leads.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time that a witness waits for its own detector before it denies a silence. The last probe of a failed node may
+/// have reached it one probe interval later than the gateway.
+const SILENCE_WAIT: Duration = Duration::from_millis(20);
+
+/// Timeout of a `Silence` request, for which an ordinary campaign is delayed.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(75);
+
+/// Returns the longest time by which an acknowledgement of a witness counts as later than its probe.
+pub fn allowance_ms(lease_ms: u64) -> u64 {
+    lease_ms / 2
+}
+
+/// Returns the allowance that an owner may have applied to the acknowledgements of `voter`. A voter that is no longer a
+/// member may have been a witness.
+pub fn allowance_of(members: &Members, voter: NodeId, lease_ms: u64) -> u64 {
+    if members.get(voter).is_none_or(|member| member.witness) { allowance_ms(lease_ms) } else { 0 }
+}
+
+/// Returns the start of the lease from a probe between `ends` that was in flight during `round_trip`. A witness's own
+/// lease permits nothing, and only tells whether it is isolated.
+pub fn lease_start(members: &Members, ends: [NodeId; 2], round_trip: Range<Millis>, lease_ms: u64) -> Millis {
+    let Range { start: sent, end: answered } = round_trip;
+    let has_witness = ends.into_iter().any(|node| members.is_witness(node));
+    if has_witness { answered.min(sent.after(allowance_ms(lease_ms))) } else { sent }
+}
+
+/// Starts the tasks of a witness.
+pub fn start(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor, stop: &watch::Receiver<bool>) {
+    let detector = monitor.clone();
+    rpc.register(Method::Silence, move |_, request: SilenceRequest| {
+        let silence = until_silent(detector.clone(), NodeId(request.node));
+        async move { SilenceResponse { silent: tokio::time::timeout(SILENCE_WAIT, silence).await.is_ok() } }
+    });
+    actor::spawn_critical("yield-leadership", stop.clone(), yield_leadership(cluster, rpc, monitor));
+}
+
+async fn until_silent(monitor: PeerMonitor, node: NodeId) {
+    let mut changes = monitor.subscribe();
+    while monitor.is_isolated() || monitor.state(node).is_none_or(|state| state == PeerState::Alive) {
+        // The sender lives as long as `monitor`.
+        let _ = changes.changed().await;
+    }
+}
+
+/// Returns whether witnesses that form a majority with this node also find `leader` silent. Without that confirmation,
+/// two gateways with a broken link between them would depose each other in turn.
+pub async fn confirm_silence(cluster: &Cluster, rpc: &Rpc, liveness: &Liveness, leader: NodeId) -> bool {
+    let (state, voters) = (cluster.state(), cluster.status().voters);
+    let is_live_witness = |node: &NodeId| state.members().is_witness(*node) && !liveness.is_silent(*node);
+    let witnesses: Vec<NodeId> = voters.iter().copied().filter(is_live_witness).collect();
+    let needed = (voters.len() / 2).max(1);
+    if witnesses.len() < needed {
+        return false;
+    }
+    let request = SilenceRequest { node: leader.0 };
+    let responses = stats::call_all::<SilenceResponse>(
+        witnesses.into_iter(),
+        rpc,
+        Method::Silence,
+        request,
+        SILENCE_TIMEOUT,
+    )
+    .await;
+    responses.values().filter(|response| response.silent).count() >= needed
+}
+
+/// Transfers leadership to a gateway whenever this witness leads and one is ready. Never returns.
+async fn yield_leadership(cluster: Cluster, rpc: Rpc, monitor: PeerMonitor) {
+    let mut ticker = tokio::time::interval(LEADER_CHECK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticker.tick().await;
+        let status = cluster.status();
+        if status.role != Role::Leader {
+            continue;
+        }
+        let state = cluster.state();
+        let candidates = successors(&state, &status.voters, &monitor.liveness(&cluster));
+        let wanted = StatsRequest::default();
+        let responses = stats::gather_from(candidates.into_iter(), &rpc, &wanted, stats::RPC_TIMEOUT).await;
+        let ready = responses.iter().filter(|(_, stats)| can_lead(stats));
+        let Some((&to, _)) = ready.max_by_key(|(_, stats)| stats.applied) else { continue };
+        match cluster.transfer_leader(to).await {
+            Ok(()) => tracing::info!(%to, "leadership transferred to a gateway"),
+            Err(error) => tracing::warn!(%to, %error, "leadership transfer failed"),
+        }
+    }
+}
+
+/// Returns the gateways that are alive, caught up and not about to stop. Returns none while a takeover is due, because
+/// an election would delay it.
+fn successors(state: &State, voters: &[NodeId], liveness: &Liveness) -> BTreeSet<NodeId> {
+    let gateways = || state.members().gateways();
+    if gateways().any(|member| liveness.is_silent(member.id) && takeover::serves(state, member.id)) {
+        return BTreeSet::new();
+    }
+    let is_suitable = |member: &&Member| {
+        voters.contains(&member.id)
+            && member.suffrage == Suffrage::Voter
+            && member.draining != Draining::UntilStart
+            && liveness.is_available(state, member.id, LAG_ENTRIES_MAX)
+    };
+    gateways().filter(is_suitable).map(|member| member.id).collect()
+}
+
+/// A failed transfer costs an election, so the target must be started, connected and allowed to campaign.
+fn can_lead(stats: &NodeStats) -> bool {
+    !stats.isolated && stats.replica.as_ref().is_some_and(|replica| !replica.starting && !replica.unverified)
+}
