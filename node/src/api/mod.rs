@@ -4,11 +4,13 @@
 //! lower-case hex, and times are RFC 3339 in UTC. `Document` prepends `"schema": 1`.
 
 mod config;
+mod disaster;
 mod membership;
 mod sas;
 mod text;
 
 pub use config::*;
+pub use disaster::*;
 pub use membership::*;
 pub use sas::*;
 pub use text::{headline, variant_name};

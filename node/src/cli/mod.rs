@@ -6,6 +6,7 @@
 //!                              └──> table | json | tsv on stdout, errors on stderr, an exit code (docs/commands.md)
 //! ```
 
+mod backup;
 mod check;
 mod completions;
 mod config;
@@ -87,7 +88,7 @@ pub struct Global {
     #[arg(hide_possible_values = true)]
     pub output: Format,
     /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, rollback: 15s; wait:
-    /// 30s]
+    /// 30s; backup, restore: 60s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub timeout: Option<Duration>,
     /// Print only results
@@ -138,6 +139,10 @@ pub enum Command {
     /// Manage the replicated gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
+    /// Write the configuration history, secrets and address leases to an encrypted file
+    Backup(backup::BackupArgs),
+    /// Create a cluster from a backup, with this node as its first member
+    Restore(backup::RestoreArgs),
     /// Wait until a condition holds
     Wait(wait::WaitArgs),
     /// Check that this host meets the requirements
@@ -218,6 +223,8 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Events(args) => events::execute(&args, context),
         Command::Check(args) => check::execute(&args, context),
         Command::Config(command) => config::execute(command, context),
+        Command::Backup(args) => backup::backup(args, context),
+        Command::Restore(args) => backup::restore(&args, context),
         Command::Wait(args) => wait::execute(&args, context),
         Command::Doctor(args) => doctor::execute(&args, context),
         Command::Demo(args) => (context.entries.demo)(&args, &context.out).map(|()| Exit::Done),

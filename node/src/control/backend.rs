@@ -8,7 +8,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use super::radius_restrictions::Support;
-use super::wire::SasPage;
+use super::wire::{BackupContent, SasPage};
 use crate::api;
 use crate::config::GatewaySource;
 use crate::error::UserError;
@@ -60,6 +60,14 @@ pub trait Backend: Send + Sync + 'static {
         node: String,
         accept_risk: Vec<String>,
     ) -> impl Future<Output = ControlResult<api::Removed>> + Send;
+
+    /// Copies the state for a backup. Fails without a quorum, unless the risk is accepted.
+    fn backup(&self, accept_risk: Vec<String>) -> impl Future<Output = ControlResult<BackupContent>> + Send;
+    /// Creates a cluster from an encoded backup, with this node as its first member.
+    fn restore(
+        &self,
+        content: crypto::Secret,
+    ) -> impl Future<Output = ControlResult<api::Initialized>> + Send;
 
     /// Waits until this node has applied everything committed before the call. Fails without a quorum.
     fn catch_up(&self) -> impl Future<Output = ControlResult<()>> + Send;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use crypto::Secret;
+use raft::state::BACKUP_LEN_MAX;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -20,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
-use super::wire::{Call, REQUEST_LEN_MAX, ReplyBody, Request, VERSION};
+use super::wire::{Call, HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, Request, VERSION};
 use crate::api;
 use crate::config::{GatewaySource, examine};
 use crate::control::radius_restrictions;
@@ -107,6 +108,7 @@ pub fn ensure_not_running(path: &Path) -> Result<(), StartError> {
 async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
+    let mut backup_parts: Vec<Secret> = Vec::new();
     loop {
         let line = match timeout(IDLE_TIMEOUT, read_line(&mut read)).await {
             Ok(Ok(Some(line))) => line,
@@ -134,6 +136,21 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
                     backend.restart_after_leave();
                 }
                 sent
+            }
+            Ok(Call::RestorePart { content: HexSecret(part) }) => {
+                let len: usize = backup_parts.iter().chain([&part]).map(Secret::len).sum();
+                if len > BACKUP_LEN_MAX || backup_parts.len() >= BACKUP_LEN_MAX / RESTORE_PART_LEN {
+                    let too_long = UserError::usage(format!("the backup exceeds {BACKUP_LEN_MAX} bytes"));
+                    let _ = send(&mut write, ReplyBody::Fault(too_long)).await;
+                    return;
+                }
+                backup_parts.push(part);
+                send(&mut write, ReplyBody::Ok(Value::Null)).await
+            }
+            Ok(Call::Restore) => {
+                let content = backup_parts.iter().map(Secret::as_bytes).collect::<Vec<_>>().concat();
+                backup_parts.clear();
+                send_result(&mut write, value(backend.restore(Secret::from(content)).await)).await
             }
             Ok(call) => send_result(&mut write, execute_call(backend, call).await).await,
             Err(user_error) => send(&mut write, ReplyBody::Fault(user_error)).await,
@@ -235,8 +252,9 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Upgrade => value(backend.upgrade().await),
         Call::MoveSegment { segment, node } => value(backend.move_segment(segment, node).await),
         Call::Wait { condition, timeout_ms } => value(wait(backend, condition, timeout_ms).await),
-        // Streamed by `events` and `all_sas`.
-        Call::Events { .. } | Call::Sas { .. } => Ok(Value::Null),
+        Call::Backup { accept_risk } => value(backend.backup(accept_risk).await),
+        // These span several lines, so `serve_connection` handles them.
+        Call::Events { .. } | Call::Sas { .. } | Call::RestorePart { .. } | Call::Restore => Ok(Value::Null),
     }
 }
 

@@ -21,6 +21,7 @@ use crate::error::{Exit, StartError, UserError};
 use crate::observe::{Event, Events, Observe};
 
 mod limits;
+mod restore;
 mod sas;
 
 /// A fake daemon with one node, one tunnel and an in-memory configuration history.
@@ -237,6 +238,16 @@ impl Backend for Fake {
 
     async fn promote_member(&self, node: String) -> ControlResult<api::Promoted> {
         Err(UserError::not_found(format!("there is no node {node}")))
+    }
+
+    async fn backup(&self, _: Vec<String>) -> ControlResult<super::wire::BackupContent> {
+        Err(UserError::no_quorum("no response from a majority"))
+    }
+
+    /// Reports the length of the backup as the node's id.
+    async fn restore(&self, content: Secret) -> ControlResult<api::Initialized> {
+        let id = content.len() as u64;
+        Ok(api::Initialized { cluster: "lyon".into(), node: "edge-1".into(), id, created: true })
     }
 
     async fn remove_member(&self, node: String, _: Vec<String>) -> ControlResult<api::Removed> {

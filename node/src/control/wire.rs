@@ -7,6 +7,7 @@
 //!   < {"v":1,"ok":{"sas":[…],"next":3}}   repeated with `next` as the first segment, until it is null
 //!   > {"v":1,"call":{"events":{"follow":true}}}
 //!   < {"v":1,"event":{"at":"…","kind":"ike",…}}   repeated; then, without `follow`, {"v":1,"ok":null}
+//!   > {"v":1,"call":{"restore_part":{"content":"…"}}}   repeated; then "restore" on the same connection
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,6 +24,8 @@ use crate::error::UserError;
 pub const VERSION: u32 = 1;
 /// Maximum size of a request in bytes. Fits the largest configuration in hexadecimal.
 pub const REQUEST_LEN_MAX: usize = 8 << 20;
+/// Bytes of a backup in one `Call::RestorePart`.
+pub const RESTORE_PART_LEN: usize = REQUEST_LEN_MAX / 4;
 /// Maximum size of a reply in bytes. Fits a few hundred thousand SAs.
 pub const REPLY_LEN_MAX: usize = 1 << 30;
 
@@ -62,6 +65,9 @@ pub enum Call {
     Upgrade,
     MoveSegment { segment: u8, node: String },
     Wait { condition: Condition, timeout_ms: u64 },
+    Backup { accept_risk: Vec<String> },
+    RestorePart { content: HexSecret },
+    Restore,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -106,8 +112,18 @@ pub struct WireSource {
     files: BTreeMap<String, HexSecret>,
 }
 
+/// The reply to `Call::Backup`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BackupContent {
+    /// An encoded `raft::state::Backup`, not encrypted.
+    pub content: HexSecret,
+    /// A majority has confirmed that it has every committed change.
+    pub confirmed: bool,
+}
+
+/// Secret bytes, in hexadecimal on the wire.
 #[derive(Debug)]
-struct HexSecret(Secret);
+pub struct HexSecret(pub Secret);
 
 impl From<GatewaySource> for WireSource {
     fn from(source: GatewaySource) -> WireSource {
@@ -125,23 +141,15 @@ impl From<WireSource> for GatewaySource {
 
 impl Serialize for HexSecret {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let digits: String = self.0.as_bytes().iter().map(|octet| format!("{octet:02x}")).collect();
-        serializer.serialize_str(&digits)
+        serializer.serialize_str(&hex::encode(self.0.as_bytes()))
     }
 }
 
 impl<'de> Deserialize<'de> for HexSecret {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<HexSecret, D::Error> {
-        let invalid = || serde::de::Error::custom("file contents must be hexadecimal");
-        let digits = String::deserialize(deserializer)?;
-        if !digits.len().is_multiple_of(2) || !digits.bytes().all(|c| c.is_ascii_hexdigit()) {
-            return Err(invalid());
-        }
-        let octets: Option<Vec<u8>> = (0..digits.len())
-            .step_by(2)
-            .map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok())
-            .collect();
-        octets.map(|octets| HexSecret(Secret::from(octets))).ok_or_else(invalid)
+        let octets = hex::decode(String::deserialize(deserializer)?);
+        let invalid = |_| serde::de::Error::custom("file contents must be hexadecimal");
+        octets.map(|octets| HexSecret(Secret::from(octets))).map_err(invalid)
     }
 }
 

@@ -6,19 +6,21 @@
 //! ```
 //!
 //! Each step has no effect until the next one is written, so a crash at any point leaves either an uninitialized node
-//! or one that resumes at its next start.
+//! or one that resumes at its next start. `restore` creates the cluster in one step, through `store::seed`.
 
 use crypto::rng::{OsRng, Rng};
 use ipsec::types::Millis;
 
-use crate::cluster::{Cluster, FOUNDER, OpenError, Uninitialized, start};
+use crate::cluster::{Cluster, FOUNDER, OpenError, Opened, Uninitialized, start};
 use crate::continuity::Origin;
 use crate::pki;
-use crate::pki::{Credentials, NodeKey};
-use crate::state::{ClusterId, NewMember, NodeId};
+use crate::pki::{Credentials, NodeKey, PkiError};
+use crate::state::{Backup, ClusterId, CreateCluster, NewMember, NodeId, State};
 use crate::store::credentials::{self, StoredCredentials};
 use crate::store::identity::{Identity, Phase};
+use crate::store::seed::Seed;
 use crate::store::{Peer, StoreError};
+use crate::types::ProposeError;
 
 /// The identity and credentials that a cluster grants to a joining node.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,20 +49,15 @@ impl Uninitialized {
 
     /// Creates a cluster with this node as its first member. `at` is the proposer's UTC time.
     pub async fn init(self, name: &str, me: NewMember, at: Millis) -> Result<Cluster, OpenError> {
-        let mut id = [0; 16];
-        OsRng.fill(&mut id);
+        let (create, credentials) = new_cluster(name, FOUNDER, me.clone(), at)?;
         let identity = Identity {
-            cluster: ClusterId(id),
+            cluster: create.id,
             cluster_name: name.to_owned(),
             node: FOUNDER,
             me: Peer { name: me.name.clone(), address: me.address.clone() },
             phase: Phase::Founding,
         };
-        let ca = pki::create_ca(identity.cluster)?;
-        let key = NodeKey::generate()?;
-        let certificate = pki::issue(identity.cluster, &ca, FOUNDER, &key.public())?;
-        let credentials = Credentials { ca_certificate: ca.certificate, certificate, key: key.to_pkcs8() };
-        let stored = StoredCredentials { credentials, ca_key: Some(ca.key) };
+        let stored = StoredCredentials { credentials, ca_key: Some(create.ca.key) };
         credentials::save(&self.dir, &self.dir.keyring()?, &stored)?;
         let keyring = self.dir.bind(&identity)?;
         let cluster = start(&self.options, &self.engine, self.dir, identity, keyring, Origin::New).await?;
@@ -68,4 +65,36 @@ impl Uninitialized {
         cluster.finish_init(me, at).await?;
         Ok(cluster)
     }
+
+    /// Creates a cluster with the content of `backup`, and with this node as its first member.
+    pub async fn restore(self, backup: &Backup, me: NewMember, at: Millis) -> Result<Cluster, OpenError> {
+        let (create, credentials) = new_cluster(&backup.cluster_name, FOUNDER, me, at)?;
+        let state = State::from_backup(backup, &create).map_err(ProposeError::Refused)?;
+        let seed = Seed { state, term: 1, credentials: StoredCredentials { credentials, ca_key: None } };
+        seed.write(&self.dir, &self.dir.keyring()?)?;
+        match Cluster::open_in(self.options, self.engine, self.dir).await? {
+            Opened::Member(cluster) => Ok(cluster),
+            Opened::Uninitialized(_) => {
+                Err(OpenError::Raft("the seed of the cluster has disappeared".into()))
+            }
+        }
+    }
+}
+
+/// Generates the id and the CA of a cluster, and the credentials of its first member.
+pub(super) fn new_cluster(
+    name: &str,
+    founder: NodeId,
+    founder_member: NewMember,
+    at: Millis,
+) -> Result<(CreateCluster, Credentials), PkiError> {
+    let mut id = ClusterId([0; 16]);
+    OsRng.fill(&mut id.0);
+    let ca = pki::create_ca(id)?;
+    let key = NodeKey::generate()?;
+    let certificate = pki::issue(id, &ca, founder, &key.public())?;
+    let credentials =
+        Credentials { ca_certificate: ca.certificate.clone(), certificate, key: key.to_pkcs8() };
+    let (name, founder_key) = (name.to_owned(), key.public().hash());
+    Ok((CreateCluster { name, id, founder, founder_member, founder_key, ca, at }, credentials))
 }

@@ -48,6 +48,7 @@ use crate::state::{
 use crate::store::credentials::{self, StoredCredentials};
 use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::seal::Keyring;
+use crate::store::seed::Seed;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::store::{Engine, LogEngine, LogStore, Peer, StopReason, StoreError, Vote};
 use crate::timing::Timing;
@@ -174,10 +175,21 @@ impl Cluster {
     /// Like `open`, with a custom log engine.
     pub async fn open_on(options: Options, engine: Arc<dyn LogEngine>) -> Result<Opened, OpenError> {
         let dir = DataDir::acquire(&options.data_dir, options.storage_key_file.as_deref())?;
+        Cluster::open_in(options, engine, dir).await
+    }
+
+    async fn open_in(
+        options: Options,
+        engine: Arc<dyn LogEngine>,
+        dir: DataDir,
+    ) -> Result<Opened, OpenError> {
+        let installed = run_blocking(move || Seed::install(&dir).map(|is_new| (dir, is_new))).await;
+        let (dir, is_new) = installed.map_err(|error| OpenError::Raft(error.to_string()))??;
+        let origin = if is_new { Origin::New } else { Origin::Disk };
         match dir.identity().map_err(|error| dir.quarantine(error))? {
             None => Ok(Opened::Uninitialized(Uninitialized { options, dir, engine })),
             Some((identity, keyring)) => {
-                start(&options, &engine, dir, identity, keyring, Origin::Disk).await.map(Opened::Member)
+                start(&options, &engine, dir, identity, keyring, origin).await.map(Opened::Member)
             }
         }
     }

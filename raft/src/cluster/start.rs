@@ -2,7 +2,7 @@
 //! the membership to the links.
 
 use super::{recovery, *};
-use crate::continuity::Continuity;
+use crate::continuity::{Continuity, save_vote};
 
 pub(crate) async fn start(
     options: &Options,
@@ -33,6 +33,12 @@ pub(crate) async fn start(
         // Must precede any acknowledgement: from now on, an empty log means data loss.
         identity.phase = Phase::Member;
         dir.bind(&identity)?;
+    }
+    if let Some(last) =
+        machine.last().filter(|_| identity.phase == Phase::Founding && log.bounds().vote.is_none())
+    {
+        // The snapshot of a seed has a term, and no entry may be of a later term than the vote.
+        save_vote(&*log, Vote { term: last.term, node: last.node, committed: true }).await?;
     }
     let StoredCredentials { credentials, .. } =
         credentials::load(&dir, &keyring).map_err(|error| dir.quarantine(error))?;

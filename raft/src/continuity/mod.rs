@@ -102,11 +102,7 @@ impl Continuity {
             None => (None, HighWaterMark { last, vote }),
         };
         if let Some(marked) = mark.vote.filter(|_| mark.vote > vote && !Mutant::LostVote.is_injected()) {
-            let (done, saved) = oneshot::channel();
-            log.save_vote(marked, Box::new(move |result| drop(done.send(result))));
-            let dropped =
-                |_| StoreError::Engine { doing: "restore the vote", why: "the log has stopped".into() };
-            saved.await.map_err(dropped)??;
+            save_vote(&*log, marked).await?;
             vote = Some(marked);
         }
         let acks = AckState {
@@ -247,6 +243,15 @@ impl Continuity {
     fn acks(&self) -> MutexGuard<'_, AckState> {
         self.acks.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Writes a vote outside of Raft, and waits until it is on disk.
+pub(crate) async fn save_vote(log: &dyn LogStore, vote: Vote) -> Result<(), StoreError> {
+    let (done, saved) = oneshot::channel();
+    log.save_vote(vote, Box::new(move |result| drop(done.send(result))));
+    saved
+        .await
+        .map_err(|_| StoreError::Engine { doing: "restore the vote", why: "the log has stopped".into() })?
 }
 
 impl AckState {

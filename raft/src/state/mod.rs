@@ -9,7 +9,8 @@
 //!   tombstones  recently deleted IKE SAs             stale     SAs that predate the last discontinuity
 //! ```
 //!
-//! `index` and `stored` hold derived data of `sas` and `pools`, which is not part of a snapshot.
+//! `index` and `stored` hold derived data of `sas` and `pools`, which is not part of a snapshot. `backup` founds
+//! a new cluster on a part of the state.
 //!
 //! `State` is a persistent data structure: clones are cheap and independent, so readers can hold one while the next
 //! command is applied. `apply` depends only on the state, the index and the command, never on a clock, randomness or
@@ -18,6 +19,7 @@
 //! A refused command changes nothing, because it runs on a copy that is then dropped.
 
 pub mod addresses;
+mod backup;
 mod blocks;
 mod ca;
 mod codec;
@@ -41,6 +43,7 @@ mod version;
 #[cfg(test)]
 mod tests;
 
+pub use backup::{BACKUP_LEN_MAX, Backup, BackupError};
 pub use blocks::{BlockRequest, Reserve};
 pub use ca::{Ca, KeyHash};
 pub use codec::DecodeError;

@@ -284,7 +284,7 @@ impl Lease {
     }
 
     /// Returns a sort key that is highest for held leases, then for the most recently released.
-    fn recency(&self) -> (bool, u64) {
+    pub(super) fn recency(&self) -> (bool, u64) {
         match self.status {
             LeaseStatus::Held(_) => (true, 0),
             LeaseStatus::Released(index) => (false, index),

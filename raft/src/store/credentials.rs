@@ -32,13 +32,7 @@ pub struct StoredCredentials {
 }
 
 pub fn save(dir: &DataDir, keyring: &Keyring, stored: &StoredCredentials) -> Result<(), StoreError> {
-    let message = pb::Credentials {
-        ca_certificate: stored.credentials.ca_certificate.clone(),
-        certificate: stored.credentials.certificate.clone(),
-        key: stored.credentials.key.as_bytes().to_vec(),
-        ca_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
-    };
-    let plain = Secret::from(message.encode_to_vec());
+    let plain = Secret::from(pb::Credentials::from(stored).encode_to_vec());
     write_atomically(&dir.file(CREDENTIALS), &keyring.seal(&context_for(CREDENTIALS, b""), plain.as_bytes()))
 }
 
@@ -56,14 +50,7 @@ pub fn load(dir: &DataDir, keyring: &Keyring) -> Result<StoredCredentials, Store
     let plain = keyring.open_sealed(&context_for(CREDENTIALS, b""), &sealed).map_err(damaged)?;
     let message = pb::Credentials::decode(plain.as_bytes())
         .map_err(|_| StoreError::damaged(dir.path(), "the credentials are malformed"))?;
-    Ok(StoredCredentials {
-        credentials: Credentials {
-            ca_certificate: message.ca_certificate,
-            certificate: message.certificate,
-            key: Secret::from(message.key),
-        },
-        ca_key: message.ca_key.map(Secret::from),
-    })
+    Ok(message.into())
 }
 
 /// Returns the key for joining the cluster whose CA has this hash, reusing a stored key if there is one. A key that
@@ -84,6 +71,30 @@ pub fn joining_key(dir: &DataDir, ca_hash: &[u8; 32]) -> Result<NodeKey, StoreEr
 
 fn context_for(name: &str, of: &[u8]) -> Vec<u8> {
     encode_context(&[b"pontoon credentials", name.as_bytes(), of])
+}
+
+impl From<&StoredCredentials> for pb::Credentials {
+    fn from(stored: &StoredCredentials) -> Self {
+        pb::Credentials {
+            ca_certificate: stored.credentials.ca_certificate.clone(),
+            certificate: stored.credentials.certificate.clone(),
+            key: stored.credentials.key.as_bytes().to_vec(),
+            ca_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
+        }
+    }
+}
+
+impl From<pb::Credentials> for StoredCredentials {
+    fn from(message: pb::Credentials) -> Self {
+        StoredCredentials {
+            credentials: Credentials {
+                ca_certificate: message.ca_certificate,
+                certificate: message.certificate,
+                key: Secret::from(message.key),
+            },
+            ca_key: message.ca_key.map(Secret::from),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -29,14 +29,16 @@ const LEN_MAX: u64 = 64 * 1024;
 const KEY_CHECK: &[u8] = b"this storage key fits";
 
 /// The files that exist once a log has been created.
-const LOG_FILES: [&str; 3] = ["log", "snapshots", "witness"];
+pub(super) const LOG_FILES: [&str; 3] = ["log", "snapshots", "witness"];
 /// All files of a member, in deletion order.
-const MEMBER_FILES: [&str; 7] =
-    ["log", "snapshots", "witness", DIVERGED, "identity", "credentials", "joining"];
+const MEMBER_FILES: [&str; 8] =
+    [SEED, "log", "snapshots", "witness", DIVERGED, "identity", "credentials", "joining"];
 /// Exists while the directory is being emptied.
 const LEFT: &str = "left";
 /// Exists while the log belongs to a history that the cluster has lost.
-const DIVERGED: &str = "diverged";
+pub(super) const DIVERGED: &str = "diverged";
+/// Exists until the cluster that it describes has replaced the content of the directory.
+pub(super) const SEED: &str = "seed";
 
 /// The identity of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,7 +112,7 @@ impl DataDir {
             Err(error) => return Err(StoreError::io("read", file)(error)),
         };
         let message = self.unframe(&file, &bytes)?;
-        let keyring = Keyring::open(&self.key_file, false, &self.path)?;
+        let keyring = self.existing_keyring()?;
         let key_check =
             keyring.open_sealed(&key_check_context(&message.cluster, message.node), &message.proof);
         if key_check.is_err() {
@@ -161,6 +163,11 @@ impl DataDir {
         Keyring::open(&self.key_file, true, &self.path)
     }
 
+    /// Like `keyring`, but fails if the key file is missing.
+    pub(super) fn existing_keyring(&self) -> Result<Keyring, StoreError> {
+        Keyring::open(&self.key_file, false, &self.path)
+    }
+
     /// Returns whether the storage key is in this directory, in which case the node may rotate it.
     pub fn has_own_key(&self) -> bool {
         self.key_file == self.path.join(KEY_FILE)
@@ -194,7 +201,13 @@ impl DataDir {
     }
 
     /// Removes `names`, and then the file `marker`, which makes the next start finish an interrupted removal.
-    fn remove_all(&self, names: &[&str], marker: &str) -> Result<(), StoreError> {
+    pub(super) fn remove_all(&self, names: &[&str], marker: &str) -> Result<(), StoreError> {
+        self.remove(names)?;
+        self.remove(&[marker])
+    }
+
+    /// Durably removes those of the files and directories `names` that exist.
+    pub(super) fn remove(&self, names: &[&str]) -> Result<(), StoreError> {
         for name in names {
             let path = self.file(name);
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
@@ -205,9 +218,6 @@ impl DataDir {
                 _ => {}
             }
         }
-        sync_dir(&self.path)?;
-        let mark = self.file(marker);
-        fs::remove_file(&mark).map_err(StoreError::io("remove", &mark))?;
         sync_dir(&self.path)
     }
 

@@ -10,6 +10,7 @@
 //!     log/          the Raft log, with the vote and the committed id               log, in wal or sled
 //!     witness       high-water mark of acknowledged writes, outside the log        high_water
 //!     snapshots/    the replicated state as of one log id, one file each           snapshot
+//!     seed          exists until a restored or recovered cluster is installed      seed
 //!     left          exists while the data of a departed member is being deleted    identity
 //!     diverged      exists until the log of a lost history has been deleted        identity
 //!     quarantine    exists after damage: why the directory must not be used again  identity
@@ -31,6 +32,7 @@ pub mod identity;
 mod log;
 mod record;
 pub mod seal;
+pub(crate) mod seed;
 mod sled;
 pub mod snapshot;
 mod tail;

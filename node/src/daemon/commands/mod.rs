@@ -1,6 +1,7 @@
 //! Implements the control API and HTTP endpoints. Answers queries from this node's state, proposes changes to the log,
 //! and sends commands to segment actors.
 
+mod backup;
 pub mod config;
 pub mod forward;
 pub mod initiate;
@@ -34,7 +35,7 @@ use crate::cluster::stats::StatsRequest;
 use crate::config::GatewaySource;
 use crate::config::active::source_of;
 use crate::control::radius_restrictions::Support;
-use crate::control::wire::SasPage;
+use crate::control::wire::{BackupContent, SasPage};
 use crate::control::{Backend, Call, ConfigSource, ControlResult, Ready};
 use crate::daemon::Daemon;
 use crate::error::UserError;
@@ -137,6 +138,14 @@ impl Backend for Daemon {
 
     fn restart_after_leave(&self) {
         self.reset_after_leave();
+    }
+
+    async fn backup(&self, accept_risk: Vec<String>) -> ControlResult<BackupContent> {
+        self.back_up(&accept_risk).await
+    }
+
+    async fn restore(&self, content: Secret) -> ControlResult<api::Initialized> {
+        self.restore_backup(content).await
     }
 
     async fn catch_up(&self) -> ControlResult<()> {

@@ -416,7 +416,7 @@ tun      = "pontoon0"
     let role = if machine.witness { "role      = \"witness\"\n" } else { &gateway };
     format!(
         r#"name      = "{name}"
-advertise = "{advertise}:7400"
+advertise = {advertise}
 data_dir  = "{dir}/data"
 {role}
 [control]
