@@ -8,6 +8,7 @@
 //!     numbers     blocks, IVs                             I1 I2
 //!     records     revisions, sealed replies               I1 I3
 //!   restore     high-water marks and eras after restores  I1   models Raft, not time
+//!   recover     new clusters beside the old one           I1   models one tunnel, not time
 //!   log         one committed sequence, applied at each node's own pace
 //!   lease       time, as ages in whole ticks
 //!   variants    each rule disabled, and the property that then fails
@@ -30,6 +31,7 @@ pub mod moves;
 pub mod numbers;
 pub mod ownership;
 pub mod records;
+pub mod recover;
 pub mod report;
 pub mod restore;
 pub mod takeover;
@@ -38,10 +40,13 @@ pub mod variants;
 use membership::Membership;
 use moves::Moves;
 use ownership::Ownership;
+use recover::Recover;
 use report::{Exploration, VariantResult};
 use restore::Restore;
 use takeover::Takeover;
-use variants::{OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RESTORE, OF_TAKEOVER, Rule};
+use variants::{
+    OF_MEMBERSHIP, OF_MOVES, OF_MOVES_BROADCAST, OF_OWNERSHIP, OF_RECOVER, OF_RESTORE, OF_TAKEOVER, Rule,
+};
 
 /// The size of the exploration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +79,11 @@ pub fn explore_protocol(extent: Extent) -> impl Iterator<Item = Exploration> {
     let restores = restores(extent)
         .into_iter()
         .map(|bounds| report::explore("restore", bounds.to_string(), Restore { without: None, bounds }));
-    takeovers.chain(memberships).chain(moves).chain(ownerships).chain(restores)
+    let survivors = if extent == Extent::Full { 3 } else { 2 };
+    let recoveries = std::iter::once_with(move || {
+        report::explore("recover", format!("{survivors} survivors"), Recover { without: None, survivors })
+    });
+    takeovers.chain(memberships).chain(moves).chain(ownerships).chain(restores).chain(recoveries)
 }
 
 /// Finds the shortest counterexample for each disabled rule.
@@ -117,7 +126,10 @@ pub fn explore_variants() -> impl Iterator<Item = VariantResult> {
         };
         report::shortest(variant, Restore { without: Some(variant.without), bounds })
     });
-    takeovers.chain(memberships).chain(moved).chain(ownerships).chain(restores)
+    let recoveries = OF_RECOVER
+        .iter()
+        .map(|variant| report::shortest(variant, Recover { without: Some(variant.without), survivors: 1 }));
+    takeovers.chain(memberships).chain(moved).chain(ownerships).chain(restores).chain(recoveries)
 }
 
 /// Runs `cargo model`. Returns true if the protocol holds and each rule is needed.

@@ -3,7 +3,7 @@
 //! A model is correct with all rules. A variant disables one, and must then violate the property listed with it: a rule
 //! that can be disabled without effect is either unnecessary or not modelled.
 
-use super::{moves, numbers, records, restore, takeover};
+use super::{moves, numbers, records, recover, restore, takeover};
 
 /// One rule of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +59,14 @@ pub enum Rule {
     EraUnique,
     RequestEndsWithLink,
     DivergedLogWiped,
+    // Recovery from a lost majority.
+    RecoveredSasStale,
+    StaleIvsRandom,
+    VersionRaised,
+    NewClusterId,
+    SeedBeforeDeletion,
+    SeedFromWholeLog,
+    NoticeOnDisk,
 }
 
 /// The protocol without one rule.
@@ -227,4 +235,14 @@ pub const OF_RESTORE: [Variant; 13] = [
         "a node truncates applied entries that a new era has lost",
         restore::APPLIED_STAYS,
     ),
+];
+
+pub const OF_RECOVER: [Variant; 7] = [
+    variant(Rule::RecoveredSasStale, "a recovered cluster continues the child SAs", numbers::NUMBERS_ONCE),
+    variant(Rule::StaleIvsRandom, "a recovered cluster derives IKE IVs from its epochs", numbers::IVS_ONCE),
+    variant(Rule::VersionRaised, "a recovered cluster stays at version 1", numbers::NUMBERS_ONCE),
+    variant(Rule::NewClusterId, "a recovered cluster keeps the id and the CA", recover::ONE_CLUSTER),
+    variant(Rule::SeedBeforeDeletion, "the log is deleted before the seed is written", recover::STATE_KEPT),
+    variant(Rule::SeedFromWholeLog, "the seed has only the applied entries", recover::STATE_KEPT),
+    variant(Rule::NoticeOnDisk, "a restart forgets the notice", recover::STAYS_STOPPED),
 ];
