@@ -52,6 +52,7 @@ mod types;
 
 pub use adapter::Applied;
 pub use cluster::bootstrap::Admission;
+pub use cluster::successor::Successor;
 pub use cluster::{Cluster, Committed, Fatal, OpenError, Opened, Options, Uninitialized, WeakCluster};
 pub use progress::SnapshotProgress;
 pub use types::{ProposeError, RaftStatus, Role};

@@ -34,3 +34,28 @@ pub struct Restored {
     pub id: u64,
     pub backup: BackupInfo,
 }
+
+/// The result of `recover`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovered {
+    pub cluster: String,
+    pub cluster_id: String,
+    pub former_cluster_id: String,
+    pub node: String,
+    pub id: u64,
+    /// The last entry of the old cluster that was kept. Any later one is lost.
+    pub last_index: u64,
+    pub config_revision: u64,
+    /// The IKE SAs that were kept. They carry no traffic until they are rekeyed.
+    pub ike_sas: u64,
+    /// The nodes to power off.
+    pub former_members: Vec<FormerMember>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerMember {
+    pub name: String,
+    pub address: String,
+    /// It was reachable just before the recovery.
+    pub responds: bool,
+}

@@ -19,6 +19,7 @@ mod join;
 mod leave;
 mod man;
 mod members;
+mod recover;
 #[cfg(test)]
 mod reference;
 mod run;
@@ -88,7 +89,7 @@ pub struct Global {
     #[arg(hide_possible_values = true)]
     pub output: Format,
     /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, rollback: 15s; wait:
-    /// 30s; backup, restore: 60s]
+    /// 30s; recover, backup, restore: 60s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub timeout: Option<Duration>,
     /// Print only results
@@ -139,6 +140,8 @@ pub enum Command {
     /// Manage the replicated gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
+    /// Make this node a cluster of one, after the majority is lost for good
+    Recover(recover::RecoverArgs),
     /// Write the configuration history, secrets and address leases to an encrypted file
     Backup(backup::BackupArgs),
     /// Create a cluster from a backup, with this node as its first member
@@ -223,6 +226,7 @@ fn execute(command: Command, context: &Context) -> Result<Exit, UserError> {
         Command::Events(args) => events::execute(&args, context),
         Command::Check(args) => check::execute(&args, context),
         Command::Config(command) => config::execute(command, context),
+        Command::Recover(args) => recover::execute(args, context),
         Command::Backup(args) => backup::backup(args, context),
         Command::Restore(args) => backup::restore(&args, context),
         Command::Wait(args) => wait::execute(&args, context),

@@ -75,12 +75,12 @@ fn no_quorum_advice(status: &Status) -> String {
     let mut text: String = down.map(|node| format!("\n  {} is not responding", node.name)).collect();
     let others = status.quorum.voters - status.quorum.up;
     text.push_str(if others > status.quorum.voters / 2 {
-        "\nThe other nodes serve the tunnels if they can reach each other. Repair the network; change \
-         nothing here.\n"
+        "\nThe other nodes serve the tunnels if they can reach each other. Repair the network, or start \
+         them.\n"
     } else {
         "\nStart the nodes that are down; tunnels resume when a majority is back.\n"
     });
-    text
+    text + "If the majority is lost for good, `pontoon recover` says what a recovery on this node would lose.\n"
 }
 
 fn row(node: &NodeStatus, status: &Status, newest: Option<u64>) -> Vec<String> {

@@ -61,6 +61,11 @@ pub trait Backend: Send + Sync + 'static {
         accept_risk: Vec<String>,
     ) -> impl Future<Output = ControlResult<api::Removed>> + Send;
 
+    /// Commits this node to a new cluster of one, if no majority of its cluster is reachable.
+    fn recover(&self, accept_risk: Vec<String>)
+    -> impl Future<Output = ControlResult<api::Recovered>> + Send;
+    /// Restarts the daemon in the new cluster. Called after the reply to `recover` has been sent.
+    fn restart_after_recover(&self);
     /// Copies the state for a backup. Fails without a quorum, unless the risk is accepted.
     fn backup(&self, accept_risk: Vec<String>) -> impl Future<Output = ControlResult<BackupContent>> + Send;
     /// Creates a cluster from an encoded backup, with this node as its first member.

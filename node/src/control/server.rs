@@ -137,6 +137,15 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
                 }
                 sent
             }
+            Ok(call @ Call::Recover { .. }) => {
+                let answer = execute_call(backend, call).await;
+                let recovered = answer.is_ok();
+                let sent = send_result(&mut write, answer).await;
+                if recovered {
+                    backend.restart_after_recover();
+                }
+                sent
+            }
             Ok(Call::RestorePart { content: HexSecret(part) }) => {
                 let len: usize = backup_parts.iter().chain([&part]).map(Secret::len).sum();
                 if len > BACKUP_LEN_MAX || backup_parts.len() >= BACKUP_LEN_MAX / RESTORE_PART_LEN {
@@ -252,6 +261,7 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Upgrade => value(backend.upgrade().await),
         Call::MoveSegment { segment, node } => value(backend.move_segment(segment, node).await),
         Call::Wait { condition, timeout_ms } => value(wait(backend, condition, timeout_ms).await),
+        Call::Recover { accept_risk } => value(backend.recover(accept_risk).await),
         Call::Backup { accept_risk } => value(backend.backup(accept_risk).await),
         // These span several lines, so `serve_connection` handles them.
         Call::Events { .. } | Call::Sas { .. } | Call::RestorePart { .. } | Call::Restore => Ok(Value::Null),

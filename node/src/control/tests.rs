@@ -240,6 +240,12 @@ impl Backend for Fake {
         Err(UserError::not_found(format!("there is no node {node}")))
     }
 
+    async fn recover(&self, _: Vec<String>) -> ControlResult<api::Recovered> {
+        Err(UserError::new(Exit::Dangerous, "refused: a majority is reachable"))
+    }
+
+    fn restart_after_recover(&self) {}
+
     async fn backup(&self, _: Vec<String>) -> ControlResult<super::wire::BackupContent> {
         Err(UserError::no_quorum("no response from a majority"))
     }

@@ -68,6 +68,7 @@ pub enum Call {
     Backup { accept_risk: Vec<String> },
     RestorePart { content: HexSecret },
     Restore,
+    Recover { accept_risk: Vec<String> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -432,6 +432,7 @@ impl Daemon {
 
     async fn until_stopped(&self) -> Result<ExitReason, UserError> {
         let fatal = async { self.member.wait().await.fatal().await };
+        let replaced = async { self.member.wait().await.replaced(self.links.peers()).await };
         let mut left_cluster = self.left_cluster.subscribe();
         let mut failure = self.start_failure.subscribe();
         let start_failed = async { failure.wait_for(Option::is_some).await.ok()?.clone() };
@@ -448,6 +449,7 @@ impl Daemon {
                     Err(fatal_error(&self.config, why))
                 }
             },
+            why = replaced => Err(open_error(&self.config, why.into())),
             Some(fault) = start_failed => Err(fault),
             () = stop_signal() => Ok(ExitReason::Stopped),
             Ok(_) = left_cluster.wait_for(|left_cluster| *left_cluster) => Ok(ExitReason::LeftCluster),

@@ -35,7 +35,7 @@ macro_rules! health_codes {
 }
 
 health_codes! {
-    NoQuorum, "no-quorum", Critical, "repair the network or start the nodes that are down; change nothing on this node";
+    NoQuorum, "no-quorum", Critical, "repair the network or start the nodes that are down; if the majority is lost for good, run `pontoon recover`";
     NoLeader, "no-leader", Critical, "wait for the election; if no leader appears, run `pontoon members` on every node";
     DigestMismatch, "digest-mismatch", Critical, "stop the node that differs, keep a copy of its data_dir, and join it again as a new node";
     LogStopped, "log-stopped", Critical, "restart the node; if the log stops again, run `pontoon doctor` and check the disk";
@@ -57,7 +57,7 @@ health_codes! {
     NoSpare, "no-spare-node", Warning, "start or add nodes: three voters tolerate one failure";
     EvenVoters, "even-voters", Warning, "add a gateway or a witness with `pontoon token create` and `pontoon join`, or run `pontoon members promote NODE` for a learner";
     TunnelDown, "tunnel-down", Warning, "find the cause in `pontoon events`; check the peer and the route to it";
-    NodeDown, "node-down", Warning, "start the node, or remove it with `pontoon members remove NODE`";
+    NodeDown, "node-down", Warning, "start the node; while a majority is up, `pontoon members remove NODE` removes it";
     PathDown, "path-down", Warning, "repair the network of that address: its cable, switch, route or firewall; the other paths carry the traffic meanwhile";
     Unreachable, "unreachable", Warning, "check `advertise` in node.toml, and that routes and firewalls pass its port between the nodes over TCP and UDP";
     CatchingUp, "catching-up", Warning, "wait; if the node stays behind, check its disk and network";

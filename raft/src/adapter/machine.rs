@@ -19,7 +19,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 
 use super::{
     Answer, OrLogId, OrSnapshotMeta, OrStoredMembership, Proposal, TypeConfig, log_id, members, meta,
-    or_log_id, or_membership, or_meta,
+    or_entry, or_log_id, or_membership, or_meta,
 };
 use crate::blocking::run_blocking;
 use crate::continuity::era;
@@ -27,7 +27,7 @@ use crate::state::{
     Command, Outcome, Refusal, State, Touched, supported_version, unsupported_version_message,
 };
 use crate::store::snapshot::{Meta, SnapshotFile, Snapshots};
-use crate::store::{LogId, Members, StoreError};
+use crate::store::{LogId, LogStore, Members, StoreError};
 
 type OrSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
@@ -36,6 +36,9 @@ const APPLIED_BACKLOG: usize = 4096;
 
 /// The number of outcomes retained for forwarded proposals.
 const AWAITED_MAX: usize = 4096;
+
+/// The number of entries that `replay` reads at a time.
+const REPLAY_STEP: u64 = 1024;
 
 /// A notification of the changes at an index. Refused commands change nothing and are not reported.
 #[derive(Clone, Debug, PartialEq)]
@@ -236,6 +239,30 @@ impl StateMachine {
         machine.enter_era();
         machine.publish(std::iter::empty());
         Ok(machine)
+    }
+
+    /// Returns the state after all entries of `log`, committed or not, and the last of them. Publishes nothing.
+    pub fn replay(
+        snapshots: Arc<Snapshots>,
+        log: &dyn LogStore,
+    ) -> Result<(State, Option<LogId>), StoreError> {
+        let failed = |why: String| StoreError::Engine { doing: "replay the log", why };
+        let mut machine = StateMachine::open(snapshots, Published::new())?;
+        let next = |machine: &StateMachine| machine.last.map_or(0, |last| last.index + 1);
+        let end = log.bounds().last.map_or(0, |last| last.index + 1);
+        while next(&machine) < end {
+            let first = next(&machine);
+            let entries = log.read(first..end.min(first + REPLAY_STEP))?;
+            if entries.first().is_none_or(|entry| entry.id.index != first || Some(entry.id) < machine.last) {
+                return Err(failed("it has changed meanwhile".into()));
+            }
+            for entry in entries {
+                let id = entry.id;
+                let payload = or_entry(entry).map_err(failed)?.payload;
+                machine.apply_one(id, payload).map_err(|error| failed(error.to_string()))?;
+            }
+        }
+        Ok((machine.state, machine.last))
     }
 
     /// Returns the last applied entry.

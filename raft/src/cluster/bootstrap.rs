@@ -41,7 +41,7 @@ impl Uninitialized {
     /// Binds this node to the cluster that admitted it. The leader then replicates the log to it.
     pub async fn join(self, admission: Admission) -> Result<Cluster, OpenError> {
         let Admission { cluster, cluster_name, node, me, credentials } = admission;
-        credentials::save(&self.dir, &self.dir.keyring()?, &StoredCredentials { credentials, ca_key: None })?;
+        credentials::save(&self.dir, &self.dir.keyring()?, &StoredCredentials::new(credentials))?;
         let identity = Identity { cluster, cluster_name, node, me, phase: Phase::Joining };
         let keyring = self.dir.bind(&identity)?;
         start(&self.options, &self.engine, self.dir, identity, keyring, Origin::New).await
@@ -57,7 +57,7 @@ impl Uninitialized {
             me: Peer { name: me.name.clone(), address: me.address.clone() },
             phase: Phase::Founding,
         };
-        let stored = StoredCredentials { credentials, ca_key: Some(create.ca.key) };
+        let stored = StoredCredentials { ca_key: Some(create.ca.key), ..StoredCredentials::new(credentials) };
         credentials::save(&self.dir, &self.dir.keyring()?, &stored)?;
         let keyring = self.dir.bind(&identity)?;
         let cluster = start(&self.options, &self.engine, self.dir, identity, keyring, Origin::New).await?;
@@ -70,7 +70,7 @@ impl Uninitialized {
     pub async fn restore(self, backup: &Backup, me: NewMember, at: Millis) -> Result<Cluster, OpenError> {
         let (create, credentials) = new_cluster(&backup.cluster_name, FOUNDER, me, at)?;
         let state = State::from_backup(backup, &create).map_err(ProposeError::Refused)?;
-        let seed = Seed { state, term: 1, credentials: StoredCredentials { credentials, ca_key: None } };
+        let seed = Seed { state, term: 1, credentials: StoredCredentials::new(credentials) };
         seed.write(&self.dir, &self.dir.keyring()?)?;
         match Cluster::open_in(self.options, self.engine, self.dir).await? {
             Opened::Member(cluster) => Ok(cluster),

@@ -19,6 +19,7 @@ pub(crate) mod membership;
 mod recovery;
 mod start;
 mod status;
+pub(crate) mod successor;
 
 pub(crate) use start::start;
 
@@ -261,7 +262,7 @@ impl Cluster {
     /// Commits `CreateCluster` if necessary. This is the second half of `Uninitialized::init`, which a founder repeats
     /// if it was stopped in between. Does nothing on other nodes.
     pub async fn finish_init(&self, me: NewMember, at: Millis) -> Result<(), OpenError> {
-        let StoredCredentials { credentials, ca_key } =
+        let StoredCredentials { credentials, ca_key, .. } =
             credentials::load(&self.inner.dir, &self.inner.keyring)?;
         let Some(key) = ca_key else { return Ok(()) };
         let Identity { cluster, cluster_name, node, .. } = self.identity();
@@ -286,7 +287,7 @@ impl Cluster {
             }
         }
         // From now on, the CA key exists only in the replicated state.
-        let stored = StoredCredentials { credentials, ca_key: None };
+        let stored = StoredCredentials::new(credentials);
         Ok(credentials::save(&self.inner.dir, &self.inner.keyring, &stored)?)
     }
 

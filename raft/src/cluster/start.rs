@@ -40,9 +40,10 @@ pub(crate) async fn start(
         // The snapshot of a seed has a term, and no entry may be of a later term than the vote.
         save_vote(&*log, Vote { term: last.term, node: last.node, committed: true }).await?;
     }
-    let StoredCredentials { credentials, .. } =
+    let StoredCredentials { credentials, former, .. } =
         credentials::load(&dir, &keyring).map_err(|error| dir.quarantine(error))?;
     options.links.set_credentials(&credentials)?;
+    options.links.set_former_credentials(&former)?;
     let (weak, stop_reason) = (Arc::downgrade(&log), log.stop_reason());
     let links = options.links.clone();
     let mark_dir = options.mark_dir.as_deref();

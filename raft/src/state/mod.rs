@@ -9,8 +9,8 @@
 //!   tombstones  recently deleted IKE SAs             stale     SAs that predate the last discontinuity
 //! ```
 //!
-//! `index` and `stored` hold derived data of `sas` and `pools`, which is not part of a snapshot. `backup` founds
-//! a new cluster on a part of the state.
+//! `index` and `stored` hold derived data of `sas` and `pools`, which is not part of a snapshot. `backup` and
+//! `successor` found a new cluster on a part of the state.
 //!
 //! `State` is a persistent data structure: clones are cheap and independent, so readers can hold one while the next
 //! command is applied. `apply` depends only on the state, the index and the command, never on a clock, randomness or
@@ -36,6 +36,7 @@ mod segments;
 mod snapshot;
 mod stale;
 mod stored;
+mod successor;
 mod tokens;
 mod tombstones;
 mod version;

@@ -314,6 +314,15 @@ impl Segments {
         Ok(left.into_iter().map(|(segment, _)| segment).collect())
     }
 
+    /// Returns a table in which every assigned segment is an orphan of `node`, in its current epoch.
+    pub(super) fn orphaned_to(&self, node: NodeId) -> Segments {
+        let orphan = |(segment, grant): (Segment, Grant)| {
+            let owner = grant.owner.map(|owner| Owner { node, ..owner });
+            (segment, Grant { state: SegmentState::Orphaned, owner, standby: None, ..grant })
+        };
+        Segments { table: self.assigned().map(orphan).collect() }
+    }
+
     /// Clears a leaving member as standby and returns the affected segments. Fails if it still owns a segment.
     pub(super) fn remove_node(&mut self, node: NodeId) -> Result<Vec<Segment>, Refusal> {
         if self.owned_by(node).next().is_some() {

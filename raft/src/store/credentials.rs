@@ -29,6 +29,8 @@ pub struct StoredCredentials {
     pub credentials: Credentials,
     /// The CA key (PKCS #8), kept until the cluster's first command is committed.
     pub ca_key: Option<Secret>,
+    /// The credentials of the clusters that a recovery has replaced on this node, newest first.
+    pub former: Vec<Credentials>,
 }
 
 pub fn save(dir: &DataDir, keyring: &Keyring, stored: &StoredCredentials) -> Result<(), StoreError> {
@@ -73,13 +75,25 @@ fn context_for(name: &str, of: &[u8]) -> Vec<u8> {
     encode_context(&[b"pontoon credentials", name.as_bytes(), of])
 }
 
+impl StoredCredentials {
+    /// Returns the credentials of an ordinary member.
+    pub fn new(credentials: Credentials) -> StoredCredentials {
+        StoredCredentials { credentials, ca_key: None, former: Vec::new() }
+    }
+}
+
 impl From<&StoredCredentials> for pb::Credentials {
     fn from(stored: &StoredCredentials) -> Self {
+        let encode = |it: &Credentials| pb::Credentials {
+            ca_certificate: it.ca_certificate.clone(),
+            certificate: it.certificate.clone(),
+            key: it.key.as_bytes().to_vec(),
+            ..pb::Credentials::default()
+        };
         pb::Credentials {
-            ca_certificate: stored.credentials.ca_certificate.clone(),
-            certificate: stored.credentials.certificate.clone(),
-            key: stored.credentials.key.as_bytes().to_vec(),
             ca_key: stored.ca_key.as_ref().map(|key| key.as_bytes().to_vec()),
+            former: stored.former.iter().map(encode).collect(),
+            ..encode(&stored.credentials)
         }
     }
 }
@@ -93,6 +107,7 @@ impl From<pb::Credentials> for StoredCredentials {
                 key: Secret::from(message.key),
             },
             ca_key: message.ca_key.map(Secret::from),
+            former: message.former.into_iter().map(|it| StoredCredentials::from(it).credentials).collect(),
         }
     }
 }
@@ -113,7 +128,11 @@ mod tests {
             key: Secret::from_slice(b"a private key"),
         };
         for ca_key in [Some(Secret::from_slice(b"the authority's")), None] {
-            let stored = StoredCredentials { credentials: credentials.clone(), ca_key };
+            let stored = StoredCredentials {
+                credentials: credentials.clone(),
+                ca_key,
+                former: vec![credentials.clone()],
+            };
             save(&data_dir, &keyring, &stored).unwrap();
             assert_eq!(load(&data_dir, &keyring).unwrap(), stored);
         }

@@ -31,6 +31,10 @@ pub enum StoreError {
     #[error("{} is quarantined: {what}", dir.display())]
     Quarantined { dir: PathBuf, what: String },
 
+    /// A member has founded a new cluster in place of this directory's.
+    #[error("the cluster of {} was replaced by `pontoon recover` on {by}", dir.display())]
+    Replaced { dir: PathBuf, by: String },
+
     #[error("the storage key {} does not match {}", key_file.display(), dir.display())]
     WrongKey { key_file: PathBuf, dir: PathBuf },
 
@@ -89,6 +93,9 @@ impl StoreError {
                  new id, and the old id is never reused",
                 dir.display()
             ),
+            StoreError::Replaced { dir, by } => {
+                format!("move {} away, start the daemon, and join {by} with a new token", dir.display())
+            }
             StoreError::WrongKey { .. } => {
                 "configure the key file that this data_dir was created with".into()
             }

@@ -85,7 +85,10 @@ fn golden_identity_and_credentials() {
         certificate: b"another".to_vec(),
         key: Secret::from_slice(b"a private key"),
     };
-    let stored = StoredCredentials { credentials, ca_key: Some(Secret::from_slice(b"the authority's")) };
+    let stored = StoredCredentials {
+        ca_key: Some(Secret::from_slice(b"the authority's")),
+        ..StoredCredentials::new(credentials)
+    };
     credentials::save(&held, &keyring, &stored).unwrap();
     replace_with_golden(&held, "credentials", "disk/credentials.v1.bin");
     assert_eq!(credentials::load(&held, &keyring).unwrap(), stored);

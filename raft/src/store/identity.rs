@@ -39,6 +39,8 @@ const LEFT: &str = "left";
 pub(super) const DIVERGED: &str = "diverged";
 /// Exists until the cluster that it describes has replaced the content of the directory.
 pub(super) const SEED: &str = "seed";
+/// Exists once another node has recovered the cluster, and contains its name.
+const REPLACED: &str = "replaced";
 
 /// The identity of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +73,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks `path` for this process, creating it if necessary. Fails if the directory is quarantined.
+    /// Locks `path` for this process, creating it if necessary. Fails if the directory is quarantined, or
+    /// its cluster was replaced.
     pub fn acquire(path: &Path, key_file: Option<&Path>) -> Result<DataDir, StoreError> {
         fs::DirBuilder::new()
             .recursive(true)
@@ -83,6 +86,11 @@ impl DataDir {
         let dir = DataDir { path: path.to_owned(), key_file, _lock: lock };
         if dir.file(LEFT).exists() {
             dir.finish_leaving()?;
+        }
+        if dir.file(REPLACED).exists() {
+            let by =
+                fs::read_to_string(dir.file(REPLACED)).map_err(StoreError::io("read", dir.file(REPLACED)))?;
+            return Err(StoreError::Replaced { dir: path.to_owned(), by: by.trim_end().to_owned() });
         }
         match fs::read_to_string(dir.file("quarantine")) {
             Ok(what) => {
@@ -229,6 +237,15 @@ impl DataDir {
             tracing::error!(%marking, "cannot write the quarantine marker");
         }
         error
+    }
+
+    /// Records that the node `by` has replaced the cluster, and returns the error of all later starts. The contents are
+    /// kept, because they may be newer than that node's.
+    pub fn mark_replaced(&self, by: &str) -> StoreError {
+        if let Err(marking) = write_atomically(&self.file(REPLACED), format!("{by}\n").as_bytes()) {
+            tracing::error!(%marking, "cannot record that the cluster was replaced");
+        }
+        StoreError::Replaced { dir: self.path.clone(), by: by.to_owned() }
     }
 
     /// Refuses a directory that has a log or snapshots but no identity.

@@ -13,6 +13,7 @@
 //!     seed          exists until a restored or recovered cluster is installed      seed
 //!     left          exists while the data of a departed member is being deleted    identity
 //!     diverged      exists until the log of a lost history has been deleted        identity
+//!     replaced      exists after another node has recovered the cluster            identity
 //!     quarantine    exists after damage: why the directory must not be used again  identity
 //! ```
 //!

@@ -178,6 +178,12 @@ impl Inbound {
         })?;
         dial::configure_socket(&tcp, self.shared.timing.bulk.dead_after).map_err(failed)?;
         let start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.map_err(failed)?;
+        if let Some(former) = self.shared.former_identities().into_iter().find(|it| it.is_dialled_by(&start))
+        {
+            former.notify(start).await.map_err(failed)?;
+            let why = "the peer belongs to the cluster that this node has replaced";
+            return Err(Refusal::new(LinkRefusal::OtherCluster, why));
+        }
         match offered_alpn(&start) {
             Alpn::Member => {
                 let stream = start.into_stream(configs.member.clone()).await.map_err(failed)?;

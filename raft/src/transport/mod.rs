@@ -10,6 +10,7 @@
 //!     activity  when a connection last delivered bytes
 //!     listener  one socket per address          paths     which addresses of a member respond
 //!     counters  refusals by reason              descriptor    lets peers detect a process exit quickly
+//!     notice    stops the members of a cluster that this node has replaced
 //!   peers     reachability of each member, as a watched table
 //!   session   keys for datagrams, exported from the TLS sessions
 //! ```
@@ -25,6 +26,7 @@ mod dial;
 mod frame;
 mod listener;
 pub(crate) mod message;
+mod notice;
 mod paths;
 mod peers;
 mod serve;
@@ -38,6 +40,7 @@ mod wire;
 pub use accept::{JoinHandler, JoinStream};
 pub use counters::{LinkCounters, LinkRefusal};
 pub(crate) use frame::APPEND_LEN_MAX;
+pub use notice::recovery_notice;
 pub use paths::PathState;
 pub use peers::{LinkState, PeerLink, Peers};
 pub use session::Session;
@@ -69,6 +72,11 @@ pub trait Links: Send + Sync + 'static {
 
     /// Sets the certificate and the trusted CA for all future connections.
     fn set_credentials(&self, _: &Credentials) -> Result<(), PkiError> {
+        Ok(())
+    }
+
+    /// Sets the credentials of the clusters that this node has replaced, whose members get a notice when they connect.
+    fn set_former_credentials(&self, _: &[Credentials]) -> Result<(), PkiError> {
         Ok(())
     }
 

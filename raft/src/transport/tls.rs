@@ -29,6 +29,7 @@ use tokio::time::Instant;
 
 use super::counters::{LinkCounters, LinkRefusal};
 use super::message::Body;
+use super::notice::FormerIdentity;
 use super::paths::{PathState, PathTable};
 use super::peers::{LinkState, PeerTable, Peers};
 use super::session::{KEY_LEN, Session, Sessions};
@@ -108,6 +109,7 @@ pub struct TlsConfigs {
 #[derive(Default)]
 struct MemberState {
     identity: Option<(Subject, Arc<TlsConfigs>)>,
+    former: Vec<FormerIdentity>,
     attachment: Option<Attachment>,
     peers: BTreeMap<NodeId, Dialled>,
     accepted: HashMap<(NodeId, Lane), Accepted>,
@@ -270,6 +272,13 @@ impl Links for TlsLinks {
         self.shared.member_state().identity = Some((subject, Arc::new(configs)));
         Ok(())
     }
+
+    fn set_former_credentials(&self, former: &[Credentials]) -> Result<(), PkiError> {
+        self.shared.member_state().former =
+            former.iter().map(FormerIdentity::new).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
     fn attach(&self, attachment: Attachment) {
         let membership = attachment.membership.clone();
         let mut member_state = self.shared.member_state();
@@ -409,6 +418,10 @@ impl LinksContext {
                 },
             }
         }
+    }
+
+    pub(super) fn former_identities(&self) -> Vec<FormerIdentity> {
+        self.member_state().former.clone()
     }
 
     pub fn join_handler(&self) -> Option<Arc<dyn JoinHandler>> {

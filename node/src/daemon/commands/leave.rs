@@ -25,6 +25,7 @@ use crate::cluster::stats::StatsRequest;
 use crate::control::ControlResult;
 use crate::daemon::Daemon;
 use crate::daemon::commands::membership::{LOSE_QUORUM, check_not_last_gateway};
+use crate::daemon::commands::recover::with_majority_hints;
 use crate::daemon::commands::status::Overview;
 use crate::datapath::DatapathHandle;
 use crate::error::{Exit, UserError};
@@ -193,6 +194,9 @@ fn check_safe_to_leave(
     let down = overview.nodes().into_iter().find(|other| other.state == api::NodeState::Down);
     let fault = UserError::new(Exit::Dangerous, format!("refused: without {node} no quorum remains"))
         .why(format!("{} of the {} other voters are up and replicating", quorum.up, quorum.voters));
+    if !overview.quorum().has_quorum {
+        return Err(with_majority_hints(fault));
+    }
     let fault = match down {
         None if !overview.lagging.is_empty() => {
             fault.hint("wait until the others have caught up:  pontoon members")

@@ -22,6 +22,7 @@ use crate::cluster::drain::owned;
 use crate::cluster::propose::propose;
 use crate::cluster::stats::StatsRequest;
 use crate::control::ControlResult;
+use crate::daemon::commands::recover::with_majority_hints;
 use crate::daemon::{Daemon, open_error};
 use crate::error::{Exit, UserError};
 use crate::observe::rfc3339;
@@ -215,7 +216,14 @@ impl Daemon {
                 .hint("pontoon leave   (on that node)")
                 .hint(format!("pontoon members remove {} --accept-risk {NODE_IS_UP}", member.name)));
         }
-        let (_, left) = self.leave_context(&cluster).quorum_without(member.id).await;
+        let (overview, left) = self.leave_context(&cluster).quorum_without(member.id).await;
+        if !overview.quorum().has_quorum {
+            let exit = if left.has_quorum || accepts(LOSE_QUORUM) { Exit::NoQuorum } else { Exit::Dangerous };
+            let what = format!("refused: no quorum remains to remove {}", member.name);
+            return Err(with_majority_hints(
+                UserError::new(exit, what).why("a removal needs a majority of the voters"),
+            ));
+        }
         if left.voters > 0 && !left.has_quorum && !accepts(LOSE_QUORUM) {
             let what = format!("refused: without {} no quorum remains", member.name);
             return Err(UserError::new(Exit::Dangerous, what)

@@ -7,6 +7,7 @@ pub mod forward;
 pub mod initiate;
 pub mod leave;
 pub mod membership;
+pub mod recover;
 mod sas;
 pub(crate) mod session_timeout;
 pub mod status;
@@ -138,6 +139,14 @@ impl Backend for Daemon {
 
     fn restart_after_leave(&self) {
         self.reset_after_leave();
+    }
+
+    async fn recover(&self, accept_risk: Vec<String>) -> ControlResult<api::Recovered> {
+        self.recover_cluster(&accept_risk).await
+    }
+
+    fn restart_after_recover(&self) {
+        self.cluster().inspect(Cluster::request_restart);
     }
 
     async fn backup(&self, accept_risk: Vec<String>) -> ControlResult<BackupContent> {

@@ -7,6 +7,7 @@ mod random;
 mod rules;
 mod sas;
 mod stale;
+mod successor;
 mod tokens;
 mod witness;
 

@@ -187,7 +187,7 @@ fn create_log(dir: &std::path::Path, id: u64, me: &Peer, credentials: &Credentia
         phase: Phase::Founding,
     };
     let keyring = Arc::new(data_dir.bind(&identity).unwrap());
-    let stored = StoredCredentials { credentials: credentials.clone(), ca_key: None };
+    let stored = StoredCredentials::new(credentials.clone());
     store::credentials::save(&data_dir, &keyring, &stored).unwrap();
     drop(DiskLog::open(&data_dir, &identity, keyring, Arc::new(Timings::default()), Engine::Wal).unwrap());
     identity.phase = Phase::Member;
