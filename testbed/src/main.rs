@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use testbed::net::charon::newer;
-use testbed::net::world::sandbox;
+use testbed::net::world::{TestEnv, sandbox};
 use testbed::scenarios::Scenario;
 use testbed::support::cargo;
 use testbed::support::outcome::{Context, Result, Stop};
@@ -93,7 +93,8 @@ enum Command {
     Chaos {
         /// Faults to inject: halves, majority-ring, bridge, mute, one-way, deaf, leader-alone, owner-alone, killed,
         /// stopped, wiped, gone, starved, rough, slow, disk-slow, disk-failing, disk-full, clocks, combined,
-        /// everything, restored, restored-rebooted, restored-majority; all by default
+        /// everything, restored, restored-rebooted, restored-majority; all by default.
+        /// Or `recover` alone, which replaces the cluster
         names: Vec<String>,
         /// Seed for the order and targets of the faults; a new one by default
         #[arg(long)]
@@ -184,8 +185,12 @@ fn run(command: Command) -> Result<bool> {
         Command::Fuzz { names, seconds } => fuzz::run(&names, seconds),
         Command::Chaos { names, seed, rounds, nodes, witness, load, built } => {
             let seed = seed.unwrap_or_else(testbed::support::now_us);
+            if names == ["recover"] {
+                return run_chaos(built, |env| chaos::recover::run(env, nodes.into(), seed));
+            }
             let drawn = chaos::Plan::from_seed(nodes.into(), seed, rounds, &parse_faults(&names)?);
-            run_chaos(&chaos::Plan { load: load.unwrap_or(drawn.load), witness, ..drawn }, built)
+            let plan = chaos::Plan { load: load.unwrap_or(drawn.load), witness, ..drawn };
+            run_chaos(built, |env| chaos::run(env, &plan))
         }
         Command::Compose { act: action } => run_compose(action).map(|()| true),
         Command::PackageDeb => package::deb().map(|()| true),
@@ -239,12 +244,12 @@ fn load(name: &str) -> std::result::Result<chaos::Load, String> {
     found.ok_or_else(|| format!("expected one of {:?}", chaos::Load::ALL.map(chaos::Load::name)))
 }
 
-fn run_chaos(plan: &chaos::Plan, built: bool) -> Result<bool> {
+fn run_chaos(built: bool, run: impl Fn(&TestEnv) -> Result) -> Result<bool> {
     if !built && !sandbox::inside() {
         cargo::build_program()?;
     }
     sandbox::enter()?;
-    let ended = scenarios::run_one("chaos", "seeded faults", false, |env| chaos::run(env, plan))?;
+    let ended = scenarios::run_one("chaos", "seeded faults", false, run)?;
     Ok(verify::summarise(&verify::items(&[ended])))
 }
 

@@ -23,7 +23,7 @@ const LATE_MAX: u64 = 4;
 
 /// Duplicate deliveries allowed per fault. The network can deliver a packet to a failing owner, and a copy to the next
 /// owner before that has learned of the first.
-const DUPLICATES_MAX: u64 = 4;
+pub(super) const DUPLICATES_MAX: u64 = 4;
 
 /// Everything recorded during a run.
 pub struct RunRecord<'a> {

@@ -41,7 +41,7 @@ use crate::support::outcome::{Context, Result, Stop};
 use crate::support::{exec, now_us};
 
 /// A path with a low rate of every kind of damage.
-const LOSSY_PATH: Impairment = Impairment {
+pub(super) const LOSSY_PATH: Impairment = Impairment {
     cut: false,
     cut_datagrams: false,
     lost: 0.02,

@@ -17,6 +17,7 @@ mod crash_per_exchange;
 mod crash_restart;
 mod crl;
 mod deleted_sas;
+mod disasters;
 mod disk_full;
 mod dpd_delete_nat;
 mod drain;
@@ -53,6 +54,7 @@ mod removed_member;
 mod restore_cluster;
 mod restore_node;
 mod rolling_upgrade;
+mod runbook;
 mod site_to_site;
 mod spare_voters;
 mod startup;
@@ -141,6 +143,7 @@ pub fn all() -> Vec<Scenario> {
         config_revokes_access::LIST,
         restore_node::LIST,
         restore_cluster::LIST,
+        disasters::LIST,
         radius_restrictions::LIST,
         systemd_late_address::LIST,
         http_limits::LIST,

@@ -317,7 +317,7 @@ impl World {
         self.network.lock().paths[host].iter_mut().for_each(|path| path.delay_ms = delay_ms);
     }
 
-    fn sever(&mut self, is_cut: impl Fn(Host, Host) -> bool) {
+    pub fn sever(&mut self, is_cut: impl Fn(Host, Host) -> bool) {
         let mut network = self.network.lock();
         for from in 0..self.hosts.len() {
             for to in (0..self.hosts.len()).filter(|to| *to != from && is_cut(from, *to)) {

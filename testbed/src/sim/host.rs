@@ -18,6 +18,7 @@ use ipsec::types::Millis;
 use node::cluster::mesh;
 use node::cluster::mesh::MeshLoop;
 use node::cluster::rpc::Rpc;
+use node::daemon::commands::leave::LeaveContext;
 use node::daemon::failover::FailoverConfig;
 use node::datapath::{self, Port, PortKind, UnspawnedWorker, Worker};
 use node::io::clock::{Clock, SystemClock};
@@ -150,6 +151,20 @@ impl Host {
         self.process.as_ref().and_then(|process| process.parts.progress.member())
     }
 
+    /// Returns the handles for an administrator's command, even if the node has not finished starting.
+    pub fn context(&self) -> Option<LeaveContext> {
+        self.process.as_ref().and_then(|process| process.parts.progress.context())
+    }
+
+    pub fn member_info(&self) -> NewMember {
+        NewMember {
+            name: self.name(),
+            address: self.address.to_string(),
+            software: env!("CARGO_PKG_VERSION").into(),
+            max_version: supported_version(),
+        }
+    }
+
     /// Makes the node leave its cluster. Call it repeatedly until the node has left, because the process may crash.
     pub fn leave(&self, now: u64) {
         let Some(Process { parts, .. }) = &self.process else { return };
@@ -238,7 +253,11 @@ impl Host {
             self.kill(now);
         } else if let Some(end) = end {
             self.kill(now);
-            self.restart_at = Some(now + if end == ExitReason::Failed { RESTART_DELAY_MS } else { 1 });
+            self.restart_at = match end {
+                ExitReason::Left | ExitReason::Restart => Some(now + 1),
+                ExitReason::Failed => Some(now + RESTART_DELAY_MS),
+                ExitReason::Replaced => None,
+            };
         }
     }
 
@@ -282,12 +301,7 @@ impl Host {
                 timing: timing.raft,
                 links: Arc::new(links.clone()),
             },
-            me: NewMember {
-                name: self.name(),
-                address,
-                software: env!("CARGO_PKG_VERSION").into(),
-                max_version: supported_version(),
-            },
+            me: self.member_info(),
             disk: self.disk.clone(),
             lobby: self.lobby.clone(),
             rpc: rpc.clone(),

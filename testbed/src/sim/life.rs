@@ -30,6 +30,7 @@ use node::segment::{NodeContext, dispatch};
 use node::steering::filter_handle::FilterHandle;
 use raft::join::JoinServer;
 use raft::state::NewMember;
+use raft::transport::Peers;
 use raft::{Cluster, Fatal, Opened, Options};
 use tokio::sync::watch;
 
@@ -91,12 +92,19 @@ pub enum ExitReason {
     Failed,
     /// It has asked for a new process after a discontinuity.
     Restart,
+    /// A survivor has replaced its cluster, so its data directory is no longer usable.
+    Replaced,
 }
 
 impl Progress {
     /// Returns the node, once it has started.
     pub fn member(&self) -> Option<Member> {
         get(&self.member)
+    }
+
+    /// Returns the handles for an administrator's command, once the log is open.
+    pub fn context(&self) -> Option<LeaveContext> {
+        get(&self.leave_context)
     }
 
     pub fn end(&self) -> Option<ExitReason> {
@@ -145,6 +153,7 @@ pub async fn run_process(config: ProcessConfig, reports: datapath::Reports) {
         }
     };
     tokio::spawn(restart_on_request(cluster.clone(), progress.end.clone()));
+    tokio::spawn(exit_on_notice(cluster.clone(), wires.links.peers(), progress.end.clone()));
     let (mailboxes, observe, gateway) = (Mailboxes::default(), Observe::new(), CurrentGateway::default());
     let clock = ClusterClock::default();
     let context = NodeContext {
@@ -201,6 +210,12 @@ async fn restart_on_request(cluster: Cluster, end: Slot<ExitReason>) {
         tracing::warn!(reason, "restarting");
         put(&end, ExitReason::Restart);
     }
+}
+
+async fn exit_on_notice(cluster: Cluster, peers: watch::Receiver<Peers>, end: Slot<ExitReason>) {
+    let error = cluster.replaced(peers).await;
+    tracing::warn!(%error, "exiting");
+    put(&end, ExitReason::Replaced);
 }
 
 /// Stands in for steering: enforces each new configuration immediately.

@@ -202,6 +202,12 @@ impl Links for SimLinks {
         Ok(())
     }
 
+    fn set_former_credentials(&self, former: &[Credentials]) -> Result<(), PkiError> {
+        let clusters = former.iter().map(|credentials| Ok(credentials.subject()?.cluster));
+        self.0.network.lock().former[self.0.here] = clusters.collect::<Result<_, PkiError>>()?;
+        Ok(())
+    }
+
     fn attach(&self, mut attachment: Attachment) {
         let subject = *self.0.subject.get().expect("`identify` is called before `attach`");
         self.0.network.lock().attach(self.0.here, subject, attachment.clone());

@@ -10,6 +10,7 @@
 //!   world      one run                          faults     fault injection
 //!   series     many runs, and their totals      checker    the invariants, checked at every step
 //!   restore    backups, restores and reboots    self_test  violations that the checker must find
+//!   recover    the loss of the majority
 //!   witness_timing   takeover times with a distant witness
 //! ```
 //!
@@ -28,6 +29,7 @@ mod lobby;
 mod network;
 mod paths;
 mod profile;
+mod recover;
 mod restore;
 mod rng;
 mod self_test;

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
 use raft::pki::Subject;
-use raft::state::{NodeId, addresses};
-use raft::transport::{Attachment, LinkState, PathState, Session};
+use raft::state::{ClusterId, NodeId, addresses};
+use raft::transport::{Attachment, LinkState, PathState, Session, recovery_notice};
 
 use super::links::{SimRequest, SimResponse};
 use super::paths::{self, PathLoss};
@@ -127,6 +127,8 @@ pub struct Network {
     /// The node ID of each machine whose process is a member.
     pub nodes: Vec<Option<NodeId>>,
     members: Vec<Option<(Subject, Attachment)>>,
+    /// The clusters that the process of each machine has replaced by a recovery.
+    pub former: Vec<Vec<ClusterId>>,
     pub paths: Vec<Vec<PathQuality>>,
     /// Each machine's address on the first network.
     pub addresses: Vec<SocketAddr>,
@@ -165,6 +167,7 @@ impl SharedNetwork {
             states: vec![HostState::Off; hosts],
             nodes: vec![None; hosts],
             members: vec![None; hosts],
+            former: vec![Vec::new(); hosts],
             paths: vec![vec![PathQuality::GOOD; hosts]; hosts],
             addresses: (0..hosts).map(|host| paths::address(host, 0)).collect(),
             networks,
@@ -215,6 +218,10 @@ impl Network {
             self.change(from, to, LinkState::Down, None);
             self.connections[from][to].redial_at = self.now;
         }
+    }
+
+    pub fn cluster_of(&self, host: Host) -> Option<ClusterId> {
+        self.members[host].as_ref().map(|(subject, _)| subject.cluster)
     }
 
     /// Resets all paths between machines.
@@ -436,8 +443,12 @@ impl Network {
         let (Some((_, attachment)), Some((subject, _))) = (&self.members[host], &self.members[from]) else {
             return Some("the peer is not a member".into());
         };
-        let refused = attachment.authorize(subject).err();
-        refused.map(|(_, why)| format!("the peer refused this node: {why}").into())
+        let refused = match subject.cluster {
+            cluster if cluster == attachment.id => attachment.authorize(subject).err().map(|(_, why)| why),
+            cluster if self.former[host].contains(&cluster) => Some(recovery_notice()),
+            _ => return Some("the peer's certificate is not from this cluster".into()),
+        };
+        refused.map(|why| format!("the peer refused this node: {why}").into())
     }
 
     /// Closes a connection after one end was removed from the cluster, and invalidates its session.

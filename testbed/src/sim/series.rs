@@ -22,6 +22,9 @@ const LONG_S: u64 = 300;
 /// One seed in this many uses tiny blocks and snapshots, because no client exhausts a block of the normal size.
 const TINY_EVERY: u64 = 4;
 
+/// One seed in this many ends with the loss of the majority and a recovery.
+const RECOVERY_EVERY: u64 = 3;
+
 /// The results of one run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Run {
@@ -41,6 +44,7 @@ pub struct Run {
     pub repeats: u64,
     pub discontinuities: u64,
     pub lost_entries: u64,
+    pub recoveries: u64,
     /// Connections that clients had to re-establish after a restore.
     pub forfeited: u64,
     pub faults: BTreeMap<String, u64>,
@@ -69,7 +73,7 @@ impl Run {
         if let Some(fault) = inject {
             world.checker.lock().inject(fault);
         }
-        world.run(1_000 * storm);
+        world.run(1_000 * storm, seed.is_multiple_of(RECOVERY_EVERY));
         let checker = world.checker.lock();
         let sum = |of: fn(&super::client::SimClient) -> u64| world.clients.iter().map(of).sum();
         Run {
@@ -88,6 +92,7 @@ impl Run {
             repeats: checker.repeats,
             discontinuities: checker.discontinuities,
             lost_entries: checker.lost_entries,
+            recoveries: checker.replaced.len() as u64,
             forfeited: sum(|client| client.forfeited),
             faults: world.counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
             violations: checker
@@ -142,6 +147,7 @@ impl Run {
         self.repeats += other.repeats;
         self.discontinuities += other.discontinuities;
         self.lost_entries += other.lost_entries;
+        self.recoveries += other.recoveries;
         self.forfeited += other.forfeited;
         for (name, count) in other.faults {
             *self.faults.entry(name).or_default() += count;
@@ -161,6 +167,7 @@ impl Run {
             ("a node that has left", self.departures),
             ("a replacement of a dead node", self.successors),
             ("a discontinuity that lost entries", self.lost_entries),
+            ("a recovery", self.recoveries),
         ] {
             if count == 0 {
                 missed.push(what.to_owned());
@@ -223,10 +230,10 @@ impl fmt::Display for Run {
             self.answers,
             self.repeats
         )?;
-        let Run { discontinuities, lost_entries, forfeited, .. } = self;
+        let Run { discontinuities, recoveries, lost_entries, forfeited, .. } = self;
         writeln!(
             f,
-            "{discontinuities} discontinuities lost {lost_entries} entries and {forfeited} connections"
+            "{discontinuities} discontinuities, {recoveries} of them recoveries, lost {lost_entries} entries and {forfeited} connections"
         )?;
         write!(
             f,

@@ -59,7 +59,7 @@ pub struct World {
     pub clients: Vec<SimClient>,
     /// Contains the data directories of all nodes.
     pub dir: PathBuf,
-    lobby: Lobby,
+    pub lobby: Lobby,
     to_clients: BTreeMap<(u64, u64), ClientDatagram>,
     sent_to_clients: u64,
     /// The machine that neighbours resolve the service addresses to.
@@ -67,7 +67,7 @@ pub struct World {
     /// A router spreads the clients over all nodes. Otherwise the holder receives all packets.
     sprays: bool,
     recorded: VecDeque<(SocketAddr, Vec<u8>)>,
-    settled: bool,
+    pub settled: bool,
     verbose: bool,
     /// The number of events already printed for each node.
     printed: Vec<usize>,
@@ -133,8 +133,8 @@ impl World {
         }
     }
 
-    /// Executes the run, with a fault phase of `storm_ms`.
-    pub fn run(&mut self, storm_ms: u64) {
+    /// Executes the run, with a fault phase of `storm_ms`. With `recovery`, the majority is lost afterwards.
+    pub fn run(&mut self, storm_ms: u64, recovery: bool) {
         if !self.form() {
             let mut checker = self.checker.lock();
             if checker.violations.is_empty() {
@@ -160,6 +160,9 @@ impl World {
             self.tick();
         }
         self.settle();
+        if recovery {
+            self.end_with_recovery();
+        }
         self.checker.lock().search_files(&self.dir);
     }
 
@@ -185,7 +188,7 @@ impl World {
     }
 
     /// Ends all faults and checks that everything recovers in time.
-    fn settle(&mut self) {
+    pub fn settle(&mut self) {
         self.end_all_faults();
         self.settled = true;
         (0..self.hosts.len()).for_each(|host| self.start(host));
@@ -272,7 +275,7 @@ impl World {
         false
     }
 
-    fn has_violation(&self) -> bool {
+    pub fn has_violation(&self) -> bool {
         !self.checker.lock().violations.is_empty()
     }
 
@@ -299,11 +302,16 @@ impl World {
                 continue;
             }
             let node = self.network.lock().nodes[host];
+            let cluster = self.network.lock().cluster_of(host);
             let _told_with_its_name = tracing::info_span!("on", edge = host + 1).entered();
             self.hosts[host].step(self.now, &mut sent);
             for sent in sent.drain(..) {
                 match node {
-                    Some(node) => self.deliver(node, sent),
+                    Some(node) => {
+                        let before = self.checker.lock().violations.len();
+                        self.deliver(node, sent);
+                        self.checker.lock().excuse_replaced(cluster, before);
+                    }
                     None => {
                         let what = format!("{} sends although it is not a member", self.hosts[host].name());
                         self.checker.lock().report(Invariant::I6, what);
@@ -419,7 +427,10 @@ impl World {
             self.checker.lock().record_applied(member.cluster.node(), &member.cluster.state());
         }
         self.report_intact();
-        let isolated = members.iter().filter(|(host, _)| self.network.lock().is_isolated(*host));
+        // The only voter needs no other node to start a term.
+        let isolated = members.iter().filter(|(host, it)| {
+            self.network.lock().is_isolated(*host) && it.cluster.status().voters != [it.cluster.node()]
+        });
         self.checker
             .lock()
             .check_isolated_terms(isolated.map(|(_, it)| (it.cluster.node(), it.cluster.status().term)));

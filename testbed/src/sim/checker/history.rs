@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 
 use ipsec::types::Spi;
+use raft::Successor;
 use raft::continuity::era;
 use raft::state::{Command, Outcome, Refusal, State, Touched, VotersAt};
 use raft::store::{Entry, LogId, Payload};
@@ -138,6 +139,41 @@ impl Checker {
             None => self.start_branch(parent, upto),
         };
         self.extend(branch, parent, &new);
+    }
+
+    /// Makes a recovered cluster the current branch. The survivor's log has `entries`, which follow `purged`.
+    pub fn on_recover(&mut self, successor: &Successor, purged: Option<LogId>, entries: &[Entry]) {
+        let Successor { first, state, .. } = successor;
+        let known = entries.iter().rposition(|entry| self.history.points.contains_key(&entry.id));
+        let parent = known.map(|at| entries[at].id).or(purged);
+        let lost: Vec<LogId> =
+            self.history.ancestors(self.history.head()).take_while(|id| Some(*id) != parent).collect();
+        self.restores.damaged.extend(lost.iter().flat_map(|id| &self.history.points[id].changed));
+        self.replaced.extend(self.current.state.cluster().map(|cluster| cluster.id));
+        self.discontinuities += 1;
+        self.lost_entries += lost.len() as u64;
+        // The recovery commits the rest of the survivor's log.
+        self.current = self.history.point(parent);
+        for entry in &entries[known.map_or(0, |at| at + 1)..] {
+            if let Ok(Some((_, outcome))) = self.current.apply(entry) {
+                self.track_ike_messages(&outcome);
+                self.track_keys(&outcome);
+            }
+        }
+        let old = &self.current.state;
+        if !(old.records().eq(state.records())
+            && old.leases().iter().eq(state.leases().iter())
+            && old.history().eq(state.history()))
+        {
+            self.report(Invariant::Durable, format!("{first} lacks a part of the survivor's log"));
+        }
+        let (voters, voters_at) = (vec![[first.node].into()], Some(first.voters_at()));
+        self.current = Point { parent, state: state.clone(), voters, voters_at, changed: Vec::new() };
+        self.history.points.insert(*first, self.current.clone());
+        self.history.commands.entry((era(first.term), first.index)).or_default().push(*first);
+        self.history.heads.push(*first);
+        self.retire_children();
+        self.retire_ike_sas();
     }
 
     /// Makes the era of `upto` the current branch. It continues after `parent`.

@@ -30,7 +30,7 @@ use std::hash::{DefaultHasher, Hasher};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft::state::{Command, Outcome, State};
+use raft::state::{ClusterId, Command, Outcome, State};
 use raft::store::Entry;
 use testbed::checkers::s22_secrets::Search;
 
@@ -147,6 +147,8 @@ pub struct Checker {
     pub discontinuities: u64,
     /// Committed entries that discontinuities have dropped.
     pub lost_entries: u64,
+    /// The clusters that a recovery has replaced.
+    pub replaced: Vec<ClusterId>,
     /// Hash of all events, in order.
     digest: DefaultHasher,
     /// The end of the current branch of the history.

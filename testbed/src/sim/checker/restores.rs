@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use ipsec::types::Spi;
 use raft::continuity::era;
-use raft::state::NodeId;
+use raft::state::{ClusterId, NodeId};
 use raft::store::LogId;
 
 use super::{Checker, Invariant};
@@ -49,6 +49,19 @@ impl Checker {
         if !self.is_injected(Invariant::Durable) {
             let index = self.history.last_shared(committed).map_or(0, |id| id.index);
             self.restores.restored_to = Some(self.restores.restored_to.map_or(index, |it| it.min(index)));
+        }
+    }
+
+    pub fn is_replaced(&self, cluster: ClusterId) -> bool {
+        self.replaced.contains(&cluster)
+    }
+
+    /// Withdraws the violations from position `first` on, if they concern a packet of a replaced `cluster`. It follows a
+    /// log of its own, so only the invariants that span both clusters apply: I1 and I12.
+    pub fn excuse_replaced(&mut self, cluster: Option<ClusterId>, first: usize) {
+        if cluster.is_some_and(|cluster| self.is_replaced(cluster)) {
+            let found = self.violations.split_off(first).into_iter();
+            self.violations.extend(found.filter(|it| matches!(it.invariant, Invariant::I1 | Invariant::I12)));
         }
     }
 

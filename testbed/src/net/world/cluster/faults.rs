@@ -34,6 +34,17 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts a node's daemon and waits until it answers. Unlike after `restart`, the node stays absent.
+    pub fn start_daemon(&mut self, edge: Edge) -> Result {
+        self.nodes[edge.0].restart()?;
+        self.nodes[edge.0].wait_reachable()
+    }
+
+    /// Counts a node as present, after a scenario has made it a member by a command of its own.
+    pub fn mark_present(&mut self, edge: Edge) {
+        self.absent.remove(&edge);
+    }
+
     /// Selects the build for the node's next start.
     pub fn install(&mut self, edge: Edge, build: Build) {
         self.nodes[edge.0].install(build);
@@ -179,8 +190,7 @@ impl Cluster {
 
     /// Starts a wiped node and joins it as a new member, replacing the member with its name.
     pub fn replace(&mut self, edge: Edge) -> Result {
-        self.nodes[edge.0].restart()?;
-        self.nodes[edge.0].wait_reachable()?;
+        self.start_daemon(edge)?;
         self.join(edge)
     }
 }
