@@ -197,9 +197,12 @@ mod tests {
         use age::secrecy::ExposeSecret as _;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("passphrase");
-        for (bytes, expected) in
-            [(&b" a b \r\n"[..], Some(" a b ")), (b"a", Some("a")), (b"\n", None), (b"\xff", None)]
-        {
+        for (bytes, expected) in [
+            (&b" a b \r\n"[..], Some(" a b ")),
+            (&b"a"[..], Some("a")),
+            (&b"\n"[..], None),
+            (&b"\xff"[..], None),
+        ] {
             fs::write(&path, bytes).unwrap();
             assert_eq!(read_passphrase(&path).ok().as_ref().map(|it| it.expose_secret()), expected);
         }
