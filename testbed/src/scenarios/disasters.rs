@@ -36,8 +36,8 @@ pub(super) const LIST: &[Scenario] = &[
     },
     Scenario {
         name: "v4-chaos-recover",
-        description: "five nodes: one recovers while the others keep serving, and is killed meanwhile",
-        run: |env| crate::chaos::recover::run(env, 5, 4),
+        description: "a partitioned node recovers while the others keep serving, and is killed meanwhile",
+        run: |env| crate::chaos::recover::run(env, env.choose(3, 5), 4),
     },
     Scenario {
         name: "v5-everything",
