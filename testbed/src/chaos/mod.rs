@@ -147,8 +147,15 @@ pub fn run(env: &TestEnv, plan: &Plan) -> Result {
     let own_clocks = plan.faults.iter().any(|nemesis| nemesis.skews_clocks());
     let (nodes, impairment_seed, build) = (plan.nodes, Some(plan.seed), plan.load.build());
     let second_path = plan.faults.contains(&Nemesis::PathLost);
-    let shape =
-        ClusterSpec { nodes, impairment_seed, own_clocks, build, second_path, witness: plan.witness, ..ClusterSpec::relaxed() };
+    let shape = ClusterSpec {
+        nodes,
+        impairment_seed,
+        own_clocks,
+        build,
+        second_path,
+        witness: plan.witness,
+        ..ClusterSpec::relaxed()
+    };
     let settings = Settings { log_keys: true, ..Settings::default() };
     let mut bridge = ClusterFixture::loaded(env, shape, &gateway, &settings)?;
     let tunnels = Tunnels::connect(&bridge.client, TUNNELS)?;

@@ -159,7 +159,7 @@ impl Host {
     pub fn member_info(&self) -> NewMember {
         NewMember {
             name: self.name(),
-            address: self.address.to_string(),
+            address: self.network.lock().advertised(self.index),
             software: env!("CARGO_PKG_VERSION").into(),
             max_version: supported_version(),
         }
@@ -290,7 +290,6 @@ impl Host {
 
         let (stop, progress) = (watch::Sender::new(false), Progress::default());
         let timing = super::profile::timing();
-        let address = self.network.lock().advertised(self.index);
         let config = ProcessConfig {
             bootstrap,
             options: Options {

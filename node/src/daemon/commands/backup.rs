@@ -45,6 +45,7 @@ impl Daemon {
         let backup = Backup::decode(content.as_bytes()).map_err(|error| {
             UserError::usage("the daemon cannot use the backup; nothing was changed").why(error)
         })?;
+        crate::daemon::witness::check_may_found(&self.config)?;
         // A join that has not caught up holds the lock.
         self.require_no_cluster()?;
         let mut membership = self.membership.lock().await;

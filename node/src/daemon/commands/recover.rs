@@ -31,6 +31,12 @@ impl Daemon {
     /// Commits this node to a new cluster. The caller must send the reply and then call `restart_after_recover`.
     pub async fn recover_cluster(&self, accept_risk: &[String]) -> ControlResult<api::Recovered> {
         let cluster = self.member()?;
+        if self.config.is_witness() {
+            return Err(UserError::failed("a witness cannot become a cluster of one")
+                .why("the first member must be a gateway")
+                .hint("if a gateway survives: run this command there")
+                .hint("otherwise: pontoon backup FILE --passphrase-file F --accept-risk stale-backup   (here), then restore it on a new gateway"));
+        }
         let _exclusive = self.membership.try_lock().map_err(|_| {
             UserError::failed("another `recover`, or a join, is in progress on this node")
                 .hint("wait for it; if it cannot finish, restart the daemon")

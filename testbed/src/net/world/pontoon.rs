@@ -131,7 +131,8 @@ impl Pontoon {
     }
 
     fn run(&mut self) -> Result {
-        let program = if self.build == Build::Released { crate::support::released::program()? } else { program()? };
+        let program =
+            if self.build == Build::Released { crate::support::released::program()? } else { program()? };
         let mut command = match self.machine.witness {
             true => unprivileged::command(&self.machine.namespace, &program, &self.machine.dir)?,
             false => self.inside(&program),
