@@ -103,7 +103,7 @@ fn witness(env: &TestEnv) -> Result {
 
 fn paths(env: &TestEnv) -> Result {
     let faults = vec![Nemesis::PathLost, Nemesis::OwnerAlone, Nemesis::PathLost];
-    chaos::run(env, &Plan { nodes: 3, seed: 7, faults, load: Load::Steady })
+    chaos::run(env, &Plan { nodes: 3, seed: 7, faults, load: Load::Steady, witness: false })
 }
 
 fn run(env: &TestEnv, seed: u64, faults: &[Nemesis], load: Load) -> Result {
