@@ -172,6 +172,7 @@ fn json_keys_are_stable() {
             "name",
             "id",
             "address",
+            "paths",
             "state",
             "vote",
             "role",
