@@ -113,6 +113,6 @@ fn check_as_next_version() {
         assert_eq!(cluster.propose(command.clone()).await.unwrap().effect, Effect::Unchanged);
         cluster.shutdown().await;
     });
-    let too_low = Refusal::VersionTooLow { needs: supported_version(), current: supported_version() - 1 };
+    let too_low = Refusal::VersionTooLow { needs: supported_version(), current: 1 };
     assert_eq!(State::default().check_supported(&command), Err(too_low));
 }
