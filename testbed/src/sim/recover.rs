@@ -44,7 +44,8 @@ impl World {
     /// Recovers a settled cluster on one node, and lets the other machines join it. Fails with the step that did not
     /// complete.
     fn lose_majority(&mut self) -> Result<(), String> {
-        let survivor = self.rng.index(self.hosts.len());
+        // The daemon refuses the command on a witness, which is the last machine.
+        let survivor = self.rng.index(self.hosts.iter().filter(|host| !host.witness).count());
         let others: Vec<Host> = (0..self.hosts.len()).filter(|host| *host != survivor).collect();
         if self.run_recover(survivor)?.is_ok() {
             return Err("`recover` is accepted while a majority is reachable".into());
