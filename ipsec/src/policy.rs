@@ -25,6 +25,7 @@ use crypto::prf::Prf;
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
     pub revision: u64,
+    pub dialect: Dialect,
     /// In file order: the first connection that matches a peer is used.
     pub connections: Vec<Connection>,
     pub pools: Vec<Pool>,
@@ -39,6 +40,19 @@ pub struct Gateway {
     pub revocations: Revocations,
     /// The service addresses at which peers reach the gateway, on any node.
     pub addresses: Vec<IpAddr>,
+}
+
+/// The rules by which a revision is read and enforced.
+///
+/// Every node compiles the stored text itself, so a revision keeps the dialect with which it was applied. A revision of a
+/// later dialect exists only in a cluster whose members all understand it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dialect {
+    /// The keys and meanings of cluster version 1.
+    #[default]
+    V1,
+    /// The keys and meanings of cluster version 2.
+    V2,
 }
 
 /// One `[connections.NAME]`.
@@ -224,6 +238,15 @@ impl Auth<Arc<TrustStore>> {
             Auth::Certificate(authorities) | Auth::Tls(authorities) => Some(authorities),
             Auth::Psk | Auth::Eap | Auth::Radius(_) => None,
         }
+    }
+}
+
+impl Dialect {
+    pub const LATEST: Dialect = Dialect::V2;
+
+    /// Returns the dialect of the revisions that a cluster of this version stores.
+    pub fn of_cluster_version(version: u32) -> Dialect {
+        if version >= 2 { Dialect::V2 } else { Dialect::V1 }
     }
 }
 

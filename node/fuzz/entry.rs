@@ -67,7 +67,11 @@ pub fn swanctl_conf(data: &[u8]) {
     let is_of_network = |(at, _): (usize, &str)| text[..at].ends_with(|c: char| c.is_ascii_digit());
     if text.match_indices('/').all(is_of_network) {
         let _ = swanctl::is_swanctl(text);
-        let loaded = swanctl::load(Path::new("/nonexistent/swanctl.conf"), text.into());
+        let loaded = swanctl::load(
+            Path::new("/nonexistent/swanctl.conf"),
+            text.into(),
+            ipsec::policy::Dialect::LATEST,
+        );
         assert_eq!(loaded.gateway.is_none(), loaded.report.has_errors());
         render(&loaded.report);
     }

@@ -127,6 +127,7 @@ pub fn policy() -> Gateway {
     let esp = |group| EspProposal::new(aead(Cipher::AesGcm128), group, Some(false));
     Gateway {
         revision: 1,
+        dialect: ipsec::policy::Dialect::V1,
         connections: vec![Connection {
             name: "staff".into(),
             local_id: Identity::parse("gw.example.org"),

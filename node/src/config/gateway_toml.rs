@@ -14,8 +14,8 @@ use crypto::certificate::{Credential, TrustStore};
 use ipsec::limits::{DNS_SERVERS_MAX, SELECTORS_PER_SIDE};
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
-    Auth, Child, Connection, EspProposal, Gateway, IdPattern, Identity, IkeProposal, Network, Pool, Radius,
-    Selector, Start, Unique,
+    Auth, Child, Connection, Dialect, EspProposal, Gateway, IdPattern, Identity, IkeProposal, Network, Pool,
+    Radius, Selector, Start, Unique,
 };
 use toml::de::DeValue;
 
@@ -97,13 +97,15 @@ pub fn examine_at(
 fn read(source: &GatewaySource, revision: u64, now_s: Option<i64>) -> (Gateway, Vec<Diagnostic>) {
     let notes = Notes::default();
     let table = notes.parse(&source.toml);
-    let mut gateway = Compiler { source, notes: &notes, now_s }.gateway(Reader::root(&table, &notes));
+    let mut gateway = Compiler { source, dialect: source.dialect(), notes: &notes, now_s }
+        .gateway(Reader::root(&table, &notes));
     gateway.revision = revision;
     (gateway, notes.take(&source.toml))
 }
 
 struct Compiler<'a> {
     source: &'a GatewaySource,
+    dialect: Dialect,
     notes: &'a Notes,
     now_s: Option<i64>,
 }
@@ -131,6 +133,7 @@ impl<'a> Compiler<'a> {
         self.enforceable(&connections, &pools);
         Gateway {
             revision: 0,
+            dialect: self.dialect,
             connections: connections.into_iter().map(|(_, connection)| connection).collect(),
             pools,
             secrets,

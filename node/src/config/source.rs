@@ -12,7 +12,7 @@ use std::{fmt, fs};
 
 use crypto::Secret;
 use crypto::prf::Prf;
-use ipsec::policy::Gateway;
+use ipsec::policy::{Dialect, Gateway};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -65,14 +65,39 @@ impl GatewaySource {
     /// Reads and validates a file and the files that it references, relative to it. Fails only if the main file cannot
     /// be read.
     pub fn load(path: &Path) -> Result<Loaded, UserError> {
+        GatewaySource::load_as(path, Dialect::LATEST)
+    }
+
+    /// Like `load`, for a cluster that stores revisions of `dialect`.
+    pub fn load_as(path: &Path, dialect: Dialect) -> Result<Loaded, UserError> {
         let text = read_text(path)?;
         if swanctl::is_swanctl(&text) {
-            return Ok(swanctl::load(path, text));
+            return Ok(swanctl::load(path, text, dialect));
         }
-        let mut source = GatewaySource { toml: text, files: BTreeMap::new() };
+        let mut source = GatewaySource { toml: text, files: BTreeMap::new() }.with_dialect(dialect);
         let (gateway, diagnostics) = source.complete(path.parent().unwrap_or(Path::new("")));
         let report = Report::new(path.display().to_string(), masked(&source.toml), diagnostics);
         Ok(Loaded { source, report, gateway })
+    }
+
+    pub fn dialect(&self) -> Dialect {
+        if self.files.contains_key(DIALECT_2_MARKER) { Dialect::V2 } else { Dialect::V1 }
+    }
+
+    #[must_use]
+    pub fn with_dialect(mut self, dialect: Dialect) -> GatewaySource {
+        match dialect {
+            Dialect::V1 => self.files.remove(DIALECT_2_MARKER),
+            Dialect::V2 => self.files.insert(DIALECT_2_MARKER.to_owned(), Secret::from_slice(b"1")),
+        };
+        self
+    }
+
+    /// Iterates over the files that the text references, without the entries that only mark the revision.
+    pub fn named_files(&self) -> impl Iterator<Item = (&String, &Secret)> {
+        self.files
+            .iter()
+            .filter(|(name, _)| ![RESTRICTIONS_MARKER, DIALECT_2_MARKER].contains(&name.as_str()))
     }
 
     /// Reads the referenced files that are not loaded yet, relative to `base`, and validates the whole source.
@@ -128,9 +153,7 @@ impl GatewaySource {
     }
 
     pub fn files_shown(&self, key: &Secret) -> Vec<api::FileShown> {
-        self.files
-            .iter()
-            .filter(|(name, _)| *name != RESTRICTIONS_MARKER)
+        self.named_files()
             .map(|(name, bytes)| api::FileShown {
                 name: name.clone(),
                 octets: bytes.len(),
@@ -380,6 +403,9 @@ fn format_value(value: &DeValue<'_>) -> String {
 
 /// The name of the entry that marks a revision as one that rejects RADIUS restrictions. It is stored in the log: never change it.
 pub const RESTRICTIONS_MARKER: &str = "pontoon:reject-radius-restrictions";
+
+/// The name of the entry that marks a revision as one of [`Dialect::V2`]. It is stored in the log: never change it.
+const DIALECT_2_MARKER: &str = "pontoon:dialect-2";
 
 #[cfg(test)]
 mod tests {

@@ -17,6 +17,8 @@ mod write;
 use std::ops::Range;
 use std::path::Path;
 
+use ipsec::policy::Dialect;
+
 use super::diagnostic::{Diagnostic, Report};
 use super::source::{GatewaySource, Loaded};
 use grammar::{Section, Text};
@@ -41,7 +43,7 @@ pub fn is_swanctl(text: &str) -> bool {
 }
 
 /// Reads a `swanctl.conf`, its includes, and the certificates, keys and CRLs in the directories next to it.
-pub fn load(path: &Path, text: String) -> Loaded {
+pub fn load(path: &Path, text: String, dialect: Dialect) -> Loaded {
     let (text, whole, mut diagnostics) = grammar::parse(path, text);
     for (name, section) in &whole.sections {
         keys::check_top_level_section(name, section, &mut diagnostics);
@@ -49,7 +51,7 @@ pub fn load(path: &Path, text: String) -> Loaded {
     let base = path.parent().unwrap_or(Path::new(""));
     let written = write::gateway(&whole, base, &mut diagnostics);
     let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
-    let mut source = GatewaySource { toml: written.toml, files: written.files };
+    let mut source = GatewaySource { toml: written.toml, files: written.files }.with_dialect(dialect);
     let mut gateway = None;
     if is_valid {
         let (compiled, found) = source.complete(base);
