@@ -61,7 +61,7 @@ impl Section {
         self.sections.iter().filter(move |(name, _)| name.starts_with(prefix))
     }
 
-    fn set(&mut self, key: String, value: Value) {
+    pub fn set(&mut self, key: String, value: Value) {
         match self.values.iter_mut().find(|(name, _)| *name == key) {
             Some((_, old)) => *old = value,
             None => self.values.push((key, value)),
@@ -69,7 +69,7 @@ impl Section {
     }
 
     /// Returns the named subsection, creating it if necessary.
-    fn open(&mut self, name: &str, span: Range<usize>) -> &mut Section {
+    pub fn open(&mut self, name: &str, span: Range<usize>) -> &mut Section {
         let at = self.sections.iter().position(|(known, _)| known == name).unwrap_or_else(|| {
             self.sections.push((name.to_owned(), Section { span, ..Section::default() }));
             self.sections.len() - 1

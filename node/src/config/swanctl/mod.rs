@@ -9,7 +9,7 @@
 //! and its diagnostics are mapped back to their locations in `swanctl.conf`.
 
 mod credentials;
-mod grammar;
+pub(super) mod grammar;
 mod keys;
 mod words;
 mod write;
@@ -44,12 +44,23 @@ pub fn is_swanctl(text: &str) -> bool {
 
 /// Reads a `swanctl.conf`, its includes, and the certificates, keys and CRLs in the directories next to it.
 pub fn load(path: &Path, text: String, dialect: Dialect) -> Loaded {
-    let (text, whole, mut diagnostics) = grammar::parse(path, text);
+    let (text, whole, diagnostics) = grammar::parse(path, text);
+    translate(text, &whole, diagnostics, path.parent().unwrap_or(Path::new("")), dialect)
+}
+
+/// Translates a tree in the vocabulary of `swanctl.conf` whose spans point into `text`. `diagnostics` are those of its
+/// parser, and file names are relative to `base`. Despite errors, the source holds everything that could be translated.
+pub(super) fn translate(
+    text: Text,
+    whole: &Section,
+    mut diagnostics: Vec<Diagnostic>,
+    base: &Path,
+    dialect: Dialect,
+) -> Loaded {
     for (name, section) in &whole.sections {
         keys::check_top_level_section(name, section, &mut diagnostics);
     }
-    let base = path.parent().unwrap_or(Path::new(""));
-    let written = write::gateway(&whole, base, &mut diagnostics);
+    let written = write::gateway(whole, base, &mut diagnostics);
     let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
     let mut source = GatewaySource { toml: written.toml, files: written.files }.with_dialect(dialect);
     let mut gateway = None;
@@ -69,7 +80,7 @@ pub fn load(path: &Path, text: String, dialect: Dialect) -> Loaded {
             unique.push(mistake);
         }
     }
-    let shown = masked(&text, &whole);
+    let shown = masked(&text, whole);
     Loaded { source, report: Report::joined(text.files, shown, unique), gateway }
 }
 
