@@ -157,11 +157,10 @@ fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial>
     }
     // Without MOBIKE the path follows a NAT mapping to any address, which says nothing about the configuration.
     let pinned = record.mobility.is_some() || !record.path.peer_behind_nat;
-    let address = record.ike_path().peer.ip().to_canonical();
-    match connection.remote_address {
-        Some(wanted) if pinned && wanted != address => Err(Denial::Address),
-        _ => Ok(()),
+    if pinned && !connection.remote_address.keeps(record.ike_path().peer.ip()) {
+        return Err(Denial::Address);
     }
+    Ok(())
 }
 
 fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Result<(), Denial> {

@@ -93,6 +93,12 @@ pub const START_TRIES: u32 = 4;
 /// The interval for checking whether a locally initiated connection is up.
 pub const START_POLL_INTERVAL_MS: u64 = 1_000;
 
+/// How long an attempt waits for the lookups of its names. It then uses the addresses that are known.
+pub const LOOKUP_WAIT_MS: u64 = 15_000;
+
+/// The interval at which a waiting attempt checks its lookups.
+pub const LOOKUP_POLL_MS: u64 = 50;
+
 /// A connection that has been up this long counts as successful and is restarted without delay.
 pub const START_STABLE_MS: u64 = 10_000;
 

@@ -5,11 +5,13 @@
 mod additional;
 mod identity;
 mod ppk;
+mod remote_address;
 pub mod suites;
 
 pub use additional::AdditionalKe;
 pub use identity::{IdKind, IdPattern, Identity};
 pub use ppk::Ppk;
+pub use remote_address::{PeerAddress, PeerName, RemoteAddress};
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -61,8 +63,8 @@ pub struct Connection {
     pub name: String,
     pub local_id: Identity,
     pub local_auth: Auth<Arc<Credential>>,
-    /// The address to initiate to. Also restricts the peer's source address.
-    pub remote_address: Option<IpAddr>,
+    /// The addresses to initiate to. Also restricts the peer's source address.
+    pub remote_address: RemoteAddress,
     pub remote_id: IdPattern,
     pub remote_auth: Auth<Arc<TrustStore>>,
     pub ppk: Ppk,
@@ -272,7 +274,7 @@ impl Connection {
 
     /// Returns the address to initiate to and the required responder identity (`None`: any that `remote_id` allows).
     /// The error explains why the connection is responder-only.
-    pub fn initiation_target(&self) -> Result<(IpAddr, Option<Identity>), &'static str> {
+    pub fn initiation_target(&self) -> Result<(&RemoteAddress, Option<Identity>), &'static str> {
         if self.pool.is_some() {
             return Err("it has a pool, so only clients initiate it");
         }
@@ -282,7 +284,13 @@ impl Connection {
         if matches!(self.remote_auth, Auth::Tls(_)) {
             return Err("peers that authenticate with EAP must initiate");
         }
-        let address = self.remote_address.ok_or("it has no remote.address to initiate to")?;
+        let address = &self.remote_address;
+        if address.is_any() {
+            return Err("it has no remote.address to initiate to");
+        }
+        if !address.has_target() {
+            return Err("its remote.address has only networks and ranges, and no host to initiate to");
+        }
         let id = self.remote_id.identity();
         // The initiator computes its AUTH before the responder sends its identity (RFC 7296, 2.15).
         if id.is_none() && (matches!(self.local_auth, Auth::Psk) || matches!(self.remote_auth, Auth::Psk)) {

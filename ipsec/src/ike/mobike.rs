@@ -115,8 +115,8 @@ fn address_update(
     else {
         return Ok(None);
     };
-    let only = ctx.gateway.connection(&record.connection).and_then(|connection| connection.remote_address);
-    if only.is_some_and(|only| only != datagram.peer.ip()) {
+    let connection = ctx.gateway.connection(&record.connection);
+    if connection.is_some_and(|connection| !connection.remote_address.keeps(datagram.peer.ip())) {
         return Err((NotifyType::UNACCEPTABLE_ADDRESSES, "the new address does not match remote.address"));
     }
     let (peer_behind_nat, we_behind_nat) = match has_nat_detection(payloads) {

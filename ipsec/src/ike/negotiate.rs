@@ -23,9 +23,7 @@ pub(super) fn accepts_address(gateway: &Gateway, peer: IpAddr) -> bool {
 }
 
 fn connections_for_address(gateway: &Gateway, peer: IpAddr) -> impl Iterator<Item = &Connection> {
-    gateway.connections.iter().filter(move |connection| {
-        connection.remote_address.is_none_or(|address| address == peer.to_canonical())
-    })
+    gateway.connections.iter().filter(move |connection| connection.remote_address.accepts(peer))
 }
 
 /// Selects the IKE suite for an offer, across all connections that accept the address. `intermediate` means that the

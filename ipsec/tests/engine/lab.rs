@@ -132,7 +132,7 @@ pub fn policy() -> Gateway {
             name: "staff".into(),
             local_id: Identity::parse("gw.example.org"),
             local_auth: Auth::Psk,
-            remote_address: None,
+            remote_address: RemoteAddress::default(),
             remote_id: IdPattern("*@example.org".into()),
             remote_auth: Auth::Psk,
             ppk: Ppk::default(),

@@ -325,7 +325,7 @@ fn no_nats_allowed_reports_unexpected_nat() {
 #[test]
 fn remote_address_prevents_move() {
     let mut gateway = policy();
-    gateway.connections[0].remote_address = Some(CLIENT.parse().unwrap());
+    gateway.connections[0].remote_address = CLIENT.parse::<std::net::IpAddr>().unwrap().into();
     let (mut lab, mut client) = mobile_in(gateway);
     let before = lab.only().mobility;
     let update = lab.client_command(&mut client, ClientCommand::Move(at(SECOND_ADDRESS)));

@@ -144,7 +144,7 @@ fn wrong_version_is_answered_and_stray_response_is_not() {
 #[test]
 fn unconfigured_address_gets_no_reply() {
     let mut gateway = policy();
-    gateway.connections[0].remote_address = Some("203.0.113.9".parse().unwrap());
+    gateway.connections[0].remote_address = "203.0.113.9".parse::<std::net::IpAddr>().unwrap().into();
     let mut lab = Lab::with(gateway);
     let (_, first) = lab.client(client_config("anna"));
     assert!(lab.deliver(&first[0]).is_empty());

@@ -38,7 +38,7 @@ fn site(us: (&str, &str, &str), them: (&str, &str, &str), start: Start) -> Gatew
     let connection = &mut gateway.connections[0];
     connection.name = NAME.into();
     connection.local_id = Identity::parse(us.1);
-    connection.remote_address = Some(them.0.parse().unwrap());
+    connection.remote_address = them.0.parse::<IpAddr>().unwrap().into();
     connection.remote_id = IdPattern(them.1.into());
     connection.pool = None;
     connection.start = start;
@@ -250,7 +250,7 @@ fn initiator_retries_with_cookie_and_group() {
 #[test]
 fn initiator_behind_nat_switches_to_port_4500() {
     let mut sites = Sites::with(Start::Always, Start::None, |_, paris| {
-        paris.connections[0].remote_address = Some(OUTSIDE.parse().unwrap());
+        paris.connections[0].remote_address = OUTSIDE.parse::<IpAddr>().unwrap().into();
     });
     sites.nat = true;
     sites.pass(0);

@@ -6,7 +6,6 @@
 //! name.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use ipsec::limits::{DNS_SERVERS_MAX, SELECTORS_PER_SIDE};
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
     Auth, Child, Connection, Dialect, EspProposal, Gateway, IdPattern, Identity, IkeProposal, Network, Pool,
-    Radius, Selector, Start, Unique,
+    Radius, RemoteAddress, Selector, Start, Unique,
 };
 use toml::de::DeValue;
 
@@ -32,6 +31,7 @@ mod domains;
 mod enforceable;
 mod ppk;
 mod radius;
+mod remote_address;
 mod secrets;
 
 /// The file format version.
@@ -342,7 +342,7 @@ impl<'a> Compiler<'a> {
         }
         let mut side = table.table("remote")?;
         let id = side.string("id").and_then(|id| side.parsed(id, id_pattern));
-        let address = side.string("address").and_then(|address| side.parsed(address, networks::address));
+        let address = self.remote_address(&mut side);
         let only: [(_, &[_]); 3] =
             [("authority", &[CERT, TLS]), ("revocation", &[CERT, TLS]), ("radius", &[RADIUS])];
         let auth = match self.method(&mut side, &METHODS, &["eap-peap", "eap-ttls"], &only) {
@@ -355,7 +355,7 @@ impl<'a> Compiler<'a> {
         };
         side.finish();
         let id = id.map_or_else(|| IdPattern("*".to_owned()), |id| id.value);
-        Some((address.map(|address| address.value), id, auth?))
+        Some((address, id, auth?))
     }
 
     /// Reads a side's authentication method. `only` lists keys that apply to specific methods; with any other method
@@ -490,8 +490,8 @@ impl<'a> Compiler<'a> {
 
 /// The gateway's identity and authentication method.
 type Local = (Identity, Auth<Arc<Credential>>);
-/// The requirements on a peer: its address if fixed, its identity, and its authentication method.
-type Remote = (Option<IpAddr>, IdPattern, Auth<Arc<TrustStore>>);
+/// The requirements on a peer: its address, its identity, and its authentication method.
+type Remote = (RemoteAddress, IdPattern, Auth<Arc<TrustStore>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AuthMethod {

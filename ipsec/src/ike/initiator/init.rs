@@ -39,11 +39,7 @@ impl Endpoint {
     ) -> Option<Action> {
         // Legacy suites come last, as in the offer.
         let first = connection.ike.iter().min_by_key(|suite| suite.is_legacy())?;
-        let Some(&local) = ctx.gateway.addresses.iter().find(|local| local.is_ipv4() == peer.is_ipv4())
-        else {
-            let reason = "the gateway has no address of that family";
-            return Some(self.init_failed(connection, (reason, None), ExchangeResult::Refused, ctx));
-        };
+        let local = *ctx.gateway.addresses.iter().find(|local| local.is_ipv4() == peer.is_ipv4())?;
         let ends = [local, peer].map(|ip| SocketAddr::new(ip, PORT_IKE));
         let init = Init {
             spi: self.fresh_spi(ctx)?,

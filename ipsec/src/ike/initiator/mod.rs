@@ -18,6 +18,7 @@ pub(super) mod auth;
 pub(super) mod child;
 pub(super) mod init;
 pub(super) mod intermediate;
+mod target;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ struct Start {
     /// The time at which the connection came up.
     up: Option<Millis>,
     attempt: Option<Attempt>,
+    /// The time since which the next attempt waits for DNS.
+    resolving: Option<Millis>,
     /// Its last IKE SA was stale, so the peer may have SAs that we do not know.
     lost_state: bool,
     /// Retransmissions of the outstanding request, and its current timeout.
@@ -112,7 +115,7 @@ impl Endpoint {
         }
         if !sas.is_empty() {
             // The peer may have initiated first.
-            start.attempt = None;
+            (start.attempt, start.resolving) = (None, None);
             // `recovery` replaces or ends a stale one.
             sas.retain(|sa| !ctx.view.is_stale_ike(sa.spi));
             start.lost_state |= sas.is_empty();
@@ -121,7 +124,7 @@ impl Endpoint {
         if start.attempt.is_some() {
             return self.repeat_request(name, ctx);
         }
-        start.should_initiate(connection, ctx).then(|| self.initiate(connection, address, ctx)).flatten()
+        start.should_initiate(connection, ctx).then(|| self.initiate_to(connection, address, ctx)).flatten()
     }
 
     /// Retransmits the outstanding request, or fails the attempt after `START_TRIES` retransmissions.
@@ -386,6 +389,7 @@ impl Default for Start {
             at: NEVER,
             up: None,
             attempt: None,
+            resolving: None,
             lost_state: false,
             tries: 0,
             wait_ms: 0,

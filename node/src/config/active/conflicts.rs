@@ -14,7 +14,7 @@
 
 use std::net::IpAddr;
 
-use ipsec::policy::{Gateway, Network, Selector};
+use ipsec::policy::{Gateway, Network, PeerAddress, Selector};
 use raft::state::State;
 
 use super::host::{Host, is_host_address};
@@ -51,8 +51,15 @@ pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<
         }));
     }
     for connection in &gateway.connections {
-        let Some(peer) = connection.remote_address.filter(|_| !host.outside.is_empty()) else { continue };
-        if !host.outside.iter().any(|(ip, _)| ip.is_ipv4() == peer.is_ipv4()) {
+        let entries = &connection.remote_address.0;
+        let Some(peer) = entries.first().filter(|_| !host.outside.is_empty()) else { continue };
+        let is_reachable = |entry: &PeerAddress| match entry {
+            PeerAddress::Host(peer) | PeerAddress::Range(peer, _) => {
+                host.outside.iter().any(|(ip, _)| ip.is_ipv4() == peer.is_ipv4())
+            }
+            PeerAddress::Name(_) => true,
+        };
+        if !entries.iter().any(is_reachable) {
             let name = &connection.name;
             let text =
                 format!("connections.{name}.remote.address: no outside address has the family of {peer}");

@@ -58,9 +58,9 @@ impl Compiler<'_> {
             let name = &connection.name;
             let error = |text: String| self.notes.error(Code::Unenforceable, span.clone(), text);
             let warn = |text: String| self.notes.add(Diagnostic::warning(Code::Advice, span.clone(), text));
-            if let Some(peer) = connection.remote_address
-                && let Some(network) = routed.iter().find(|it| it.intersect(&Selector::host(peer)).is_some())
-            {
+            let routing = |peer| routed.iter().find(|it| it.intersect(&Selector::host(peer)).is_some());
+            let mut peers = connection.remote_address.hosts();
+            if let Some((peer, network)) = peers.find_map(|peer| Some((peer, routing(peer)?))) {
                 error(format!(
                     "remote.address {peer} of connection {name:?} is inside {network}: IKE and ESP would be routed into the tunnel"
                 ));

@@ -41,7 +41,7 @@ fn site_to_site_connection_gets_defaults() {
     assert_eq!(connection.name, "branch");
     assert_eq!(connection.local_id.to_string(), "gw");
     assert_eq!(connection.remote_id, IdPattern("branch1".into()));
-    assert_eq!(connection.remote_address, Some("198.51.100.40".parse().unwrap()));
+    assert_eq!(connection.remote_address, "198.51.100.40".parse::<std::net::IpAddr>().unwrap().into());
     assert_eq!(connection.ike, modern_ike());
     assert_eq!(
         (connection.unique, connection.dpd_ms, connection.rekey_ms),

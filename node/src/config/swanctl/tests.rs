@@ -110,7 +110,7 @@ fn site_to_site_with_psk_is_translated() {
     let gateway = gateway(loaded);
     let connection = only(&gateway);
     assert_eq!((connection.name.as_str(), connection.unique), ("net-net", Unique::Keep));
-    assert_eq!(connection.remote_address, Some("198.51.100.2".parse().unwrap()));
+    assert_eq!(connection.remote_address, "198.51.100.2".parse::<std::net::IpAddr>().unwrap().into());
     assert_eq!(connection.local_id.to_string(), "moon.example.org");
     assert!(connection.ike.len() > 3);
     let child = &connection.children[0];
