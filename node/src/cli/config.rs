@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
+use ipsec::policy::Dialect;
+use serde::de::DeserializeOwned;
 
 use super::Context;
 use crate::api::{
@@ -16,8 +18,12 @@ use crate::control::wire::WireSource;
 use crate::error::{Exit, UserError};
 use crate::output::{Rows, or_dash};
 
-/// The default timeout of `apply` and `rollback`: long enough for the daemon to name the nodes that do not confirm.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The default timeout of `diff`, `apply` and `rollback`: long enough for the daemon to name the nodes that do not
+/// confirm the largest configuration.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Changes that `apply` and `rollback` list in their text output.
+const CHANGES_LISTED_MAX: usize = 100;
 
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
@@ -60,12 +66,13 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
         }
         ConfigCommand::Diff { file } => {
             let source = load(&file, context)?;
-            let diff: ConfigDiff = context.call(Call::ConfigDiff { source })?;
+            let diff: ConfigDiff = slow_call(Call::ConfigDiff { source }, context)?;
             context.out.document(&diff, diff_text, |diff| change_rows(&diff.changes))?;
         }
         ConfigCommand::Apply { file, comment, if_revision } => {
             let source = load(&file, context)?;
-            let applied = change(Call::ConfigApply { source, comment, if_revision }, context)?;
+            let applied: ConfigApplied =
+                slow_call(Call::ConfigApply { source, comment, if_revision }, context)?;
             context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
         }
         ConfigCommand::History => {
@@ -73,26 +80,42 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
             context.out.document(&history, history_text, |history| history_rows(&history.revisions))?;
         }
         ConfigCommand::Rollback { revision } => {
-            let applied = change(Call::ConfigRollback { revision }, context)?;
+            let applied: ConfigApplied = slow_call(Call::ConfigRollback { revision }, context)?;
             context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
         }
     }
     Ok(Exit::Done)
 }
 
-fn change(call: Call, context: &Context) -> Result<ConfigApplied, UserError> {
+fn slow_call<T: DeserializeOwned>(call: Call, context: &Context) -> Result<T, UserError> {
     context.client()?.call(call, context.global.timeout.unwrap_or(CHANGE_TIMEOUT))
+}
+
+/// Returns the dialect in which the cluster stores new revisions.
+fn dialect(context: &Context) -> Dialect {
+    match context.call(Call::ClusterVersion) {
+        Ok(version) => Dialect::of_cluster_version(version),
+        // A daemon of an older release does not know the call.
+        Err(error) if error.exit == Exit::Usage => Dialect::V1,
+        // Errors in the file are reported first. The next call reports this one.
+        Err(_) => Dialect::LATEST,
+    }
 }
 
 /// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error.
 fn load(path: &Path, context: &Context) -> Result<WireSource, UserError> {
-    let loaded = GatewaySource::load(path)?;
+    let dialect = dialect(context);
+    let loaded = GatewaySource::load_as(path, dialect)?;
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
         context.out.warn(&report.render(context.out.colour_errors));
     }
     if report.has_errors() {
-        return Err(UserError::usage(format!("{}: {}. Nothing was changed.", report.name, report.summary())));
+        let error = UserError::usage(format!("{}: {}. Nothing was changed.", report.name, report.summary()));
+        if dialect < Dialect::LATEST && GatewaySource::load(path)?.gateway.is_some() {
+            return Err(error.why("the file needs a newer cluster version").hint("pontoon upgrade"));
+        }
+        return Err(error);
     }
     Ok(loaded.source.into())
 }
@@ -147,9 +170,14 @@ pub fn applied_text(applied: &ConfigApplied) -> String {
         previous => format!("undo:  pontoon config rollback {previous}\n"),
     };
     let notices: String = applied.notices.iter().map(|notice| format!("note:  {notice}\n")).collect();
+    let (listed, rest) = applied.changes.split_at(applied.changes.len().min(CHANGES_LISTED_MAX));
+    let more = match rest.len() {
+        0 => String::new(),
+        n => format!("... and {n} more, which -o json and -o tsv list\n"),
+    };
     format!(
-        "{}{}: revision {} is active on all live nodes{origin}\n{}{notices}{undo}",
-        changes(&applied.changes),
+        "{}{more}{}: revision {} is active on all live nodes{origin}\n{}{notices}{undo}",
+        changes(listed),
         counted(applied.changes.len()),
         revision.revision,
         impact_text(applied.impact)

@@ -125,6 +125,7 @@ pub struct Report {
     pub diagnostics: Vec<Diagnostic>,
     /// The start offset in `text` and the name of each included file. Included texts follow the main file.
     included: Vec<(usize, String)>,
+    lines: LineStarts,
 }
 
 impl Report {
@@ -137,7 +138,7 @@ impl Report {
         diagnostics.sort_by_key(|diagnostic| (diagnostic.span.start, diagnostic.level));
         let included = files.split_off(files.len().min(1));
         let name = files.pop().map(|(_, name)| name).unwrap_or_default();
-        Report { name, text, diagnostics, included }
+        Report { name, lines: LineStarts::of(&text), text, diagnostics, included }
     }
 
     pub fn errors(&self) -> usize {
@@ -177,9 +178,12 @@ impl Report {
     }
 
     fn locate(&self, offset: usize) -> (&str, (usize, usize)) {
-        let file = self.included.iter().rev().find(|(start, _)| *start <= offset);
+        let file = self.included[..self.included.partition_point(|(start, _)| *start <= offset)].last();
         let (start, name) = file.map_or((0, &self.name), |(start, name)| (*start, name));
-        (name, position(self.text.get(start..).unwrap_or_default(), offset - start))
+        let offset = offset.min(self.text.len());
+        let line = self.lines.line(offset);
+        let before = self.text.get(self.lines.0[line - 1].max(start)..offset).unwrap_or_default();
+        (name, (line - self.lines.line(start.min(offset)) + 1, before.chars().count() + 1))
     }
 
     /// Renders all diagnostics with source excerpts.
@@ -229,11 +233,19 @@ impl fmt::Debug for Report {
     }
 }
 
-/// Returns the 1-based line and column of an offset.
-pub fn position(text: &str, offset: usize) -> (usize, usize) {
-    let before = text.get(..offset.min(text.len())).unwrap_or(text);
-    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
-    (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
+/// The offset of each line of a text, so that locating many diagnostics does not read the text for each.
+#[derive(Clone, Debug)]
+pub struct LineStarts(Vec<usize>);
+
+impl LineStarts {
+    pub fn of(text: &str) -> LineStarts {
+        LineStarts(std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect())
+    }
+
+    /// Returns the 1-based line of an offset.
+    pub fn line(&self, offset: usize) -> usize {
+        self.0.partition_point(|start| *start <= offset)
+    }
 }
 
 /// Clamps a span to its first line and to the end of the text.
@@ -322,7 +334,7 @@ mod tests {
             ("ä = x", 5, (1, 5)),
             ("a", 99, (1, 2)),
         ] {
-            assert_eq!(position(text, offset), place, "{text:?} {offset}");
+            assert_eq!(Report::new("f", text, Vec::new()).locate(offset).1, place, "{text:?} {offset}");
         }
     }
 

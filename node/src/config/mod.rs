@@ -14,6 +14,7 @@ mod advertise;
 pub mod crl_cache;
 pub mod diagnostic;
 mod gateway_toml;
+mod limits;
 pub mod networks;
 pub mod node_toml;
 mod reader;

@@ -11,7 +11,7 @@ use std::ops::Range;
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use super::diagnostic::{Code, Diagnostic, position};
+use super::diagnostic::{Code, Diagnostic, LineStarts};
 use super::units;
 
 /// Collects the diagnostics of all readers of one file.
@@ -49,7 +49,8 @@ impl Notes {
     /// from it. Any syntax error also suppresses missing-key and reference errors, since the item may be in the
     /// unparsed part.
     pub fn take(self, text: &str) -> Vec<Diagnostic> {
-        let line = |diagnostic: &Diagnostic| position(text, diagnostic.span.start).0;
+        let lines = LineStarts::of(text);
+        let line = |diagnostic: &Diagnostic| lines.line(diagnostic.span.start);
         let mut all = self.0.into_inner();
         let mut broken: BTreeMap<usize, usize> = BTreeMap::new();
         for (at, diagnostic) in

@@ -3,7 +3,7 @@
 //! Both may contain secrets, so `Debug` prints neither, and anything that leaves the daemon is redacted here first. A
 //! secret is shown as a keyed fingerprint, which reveals whether two secrets are equal but does not help to guess them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::Read as _;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,21 +18,18 @@ use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::gateway_toml::examine_at;
-use super::swanctl;
+use super::{limits, swanctl};
 use crate::api;
 use crate::config::url::is_url;
 use crate::error::UserError;
 use crate::io::clock::{Clock, SystemClock};
 
-/// Maximum size of `gateway.toml` in bytes.
-pub const TEXT_LEN_MAX: usize = 1 << 20;
-/// Maximum size in bytes of a referenced file, and maximum number of such files.
+/// Maximum size of a configuration text in bytes. `limits` has the limits of a whole configuration.
+pub const TEXT_LEN_MAX: usize = raft::state::limits::LARGE_LEN_MAX;
+/// Maximum size of a referenced file in bytes.
 pub const FILE_LEN_MAX: usize = 64 << 10;
-pub const FILES_MAX: usize = 1024;
 /// Maximum size in bytes of a CRL file, which is replicated through the log. Larger CRLs must be fetched by URL.
 pub const CRL_LEN_MAX: usize = 1 << 20;
-/// Maximum total size in bytes of all referenced files.
-pub const FILES_LEN_MAX: usize = 2 << 20;
 
 /// Keys whose inline string value is a secret.
 const SECRET_KEYS: [&str; 4] = ["psk", "ppk", "eap", "secret"];
@@ -80,6 +77,11 @@ impl GatewaySource {
         Ok(Loaded { source, report, gateway })
     }
 
+    /// Returns the size of the text and of the files with their names, in bytes.
+    pub fn size(&self) -> usize {
+        self.toml.len() + self.files.iter().map(|(name, bytes)| name.len() + bytes.len()).sum::<usize>()
+    }
+
     pub fn dialect(&self) -> Dialect {
         if self.files.contains_key(DIALECT_2_MARKER) { Dialect::V2 } else { Dialect::V1 }
     }
@@ -103,28 +105,27 @@ impl GatewaySource {
     /// Reads the referenced files that are not loaded yet, relative to `base`, and validates the whole source.
     pub fn complete(&mut self, base: &Path) -> (Option<Gateway>, Vec<Diagnostic>) {
         let mut diagnostics = Vec::new();
+        let mut size = self.size();
         for FileReference { file, span, secret, len_max } in referenced_files(&self.toml) {
-            if self.files.contains_key(&file) {
+            if self.files.contains_key(&file) || size > TEXT_LEN_MAX {
                 continue;
             }
             match read_named(&base.join(&file), &span, (secret, len_max), &mut diagnostics) {
                 Ok(bytes) => {
+                    size += file.len() + bytes.len();
                     self.files.insert(file, bytes);
                 }
                 Err(diagnostic) => diagnostics.push(diagnostic.help("the path is relative to this file")),
             }
         }
-        let total: usize = self.files.iter().map(|(name, bytes)| name.len() + bytes.len()).sum();
-        if self.files.len() > FILES_MAX || total > FILES_LEN_MAX {
-            let text = format!(
-                "the referenced files exceed the limit of {FILES_MAX} files or {FILES_LEN_MAX} bytes in total"
-            );
-            diagnostics.push(Diagnostic::error(Code::File, 0..0, text));
+        let exceeded = limits::exceeded(self);
+        if !exceeded.is_empty() {
+            return (None, exceeded);
         }
         let now_s = i64::try_from(SystemClock.utc().0 / 1_000).ok();
         let (gateway, found) = examine_at(self, 0, now_s);
         // Report an unreadable file only once.
-        let unread: Vec<Range<usize>> =
+        let unread: HashSet<Range<usize>> =
             diagnostics.iter().map(|diagnostic| diagnostic.span.clone()).collect();
         diagnostics.extend(
             found
@@ -164,16 +165,16 @@ impl GatewaySource {
 
     /// Returns the changed keys in alphabetical order. Comments and layout are ignored.
     pub fn diff(&self, newer: &GatewaySource, key: &Secret) -> Vec<api::ConfigChange> {
-        let (old, new) = (self.flattened(key), newer.flattened(key));
-        let keys: std::collections::BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-        keys.into_iter()
-            .filter(|key| old.get(*key) != new.get(*key))
-            .map(|key| api::ConfigChange {
-                key: key.clone(),
-                old: old.get(key).cloned(),
-                new: new.get(key).cloned(),
-            })
-            .collect()
+        let (mut old, new) = (self.flattened(key), newer.flattened(key));
+        let pair = |(key, new)| api::ConfigChange { old: old.remove(&key), key, new: Some(new) };
+        let mut changes: Vec<_> = new.into_iter().map(pair).filter(|it| it.old != it.new).collect();
+        changes.extend(old.into_iter().map(|(key, old)| api::ConfigChange {
+            key,
+            old: Some(old),
+            new: None,
+        }));
+        changes.sort_by(|a, b| a.key.cmp(&b.key));
+        changes
     }
 
     fn flattened(&self, key: &Secret) -> BTreeMap<String, String> {
@@ -308,8 +309,9 @@ struct FileReference {
 
 fn referenced_files(text: &str) -> Vec<FileReference> {
     let mut found = Vec::new();
+    let (table, _) = DeTable::parse_recoverable(text);
     for section in ["authorities", "connections"].iter().chain(&SECRET_SECTIONS) {
-        walk(text, section, &mut |key, value| {
+        walk(table.get_ref(), section, &mut |key, value| {
             if !FILE_KEYS.contains(&key) {
                 return;
             }
@@ -340,8 +342,9 @@ fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option
 /// Returns the locations of inline secrets, in file order.
 fn inline_secrets(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
+    let (table, _) = DeTable::parse_recoverable(text);
     for section in SECRET_SECTIONS {
-        walk(text, section, &mut |key, value| {
+        walk(table.get_ref(), section, &mut |key, value| {
             if SECRET_KEYS.contains(&key) && value.get_ref().is_str() {
                 found.push(value.span());
             }
@@ -371,7 +374,7 @@ fn lines_with_secrets(text: &str) -> Vec<Range<usize>> {
 }
 
 /// Visits every key below a section of the text.
-fn walk(text: &str, section: &str, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
+fn walk(table: &DeTable<'_>, section: &str, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
     fn below(table: &DeTable<'_>, visit: &mut dyn FnMut(&str, &Spanned<DeValue<'_>>)) {
         for (key, value) in table.iter() {
             visit(key.get_ref(), value);
@@ -380,8 +383,7 @@ fn walk(text: &str, section: &str, visit: &mut dyn FnMut(&str, &Spanned<DeValue<
             }
         }
     }
-    let (table, _) = DeTable::parse_recoverable(text);
-    if let Some(DeValue::Table(section)) = table.get_ref().get(section).map(Spanned::get_ref) {
+    if let Some(DeValue::Table(section)) = table.get(section).map(Spanned::get_ref) {
         below(section, visit);
     }
 }

@@ -5,7 +5,10 @@
 //! progress), `NotFound`, `Usage` or `Dangerous`.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
+
+use ipsec::policy::Gateway;
 
 use super::radius_restrictions::Support;
 use super::wire::{BackupContent, SasPage};
@@ -76,15 +79,17 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Waits until this node has applied everything committed before the call. Fails without a quorum.
     fn catch_up(&self) -> impl Future<Output = ControlResult<()>> + Send;
+    /// Returns the cluster version that this node has applied.
+    fn cluster_version(&self) -> ControlResult<u32>;
     /// Returns the source of a revision, or of the newest for `None`. Fails with `NotFound` if it does not exist.
     fn config_source(
         &self,
         revision: Option<u64>,
     ) -> impl Future<Output = ControlResult<ConfigSource>> + Send;
-    /// Returns the effect of a source on established tunnels, and any settings that live nodes cannot enforce.
+    /// Returns the effect of a policy on established tunnels, and any settings that live nodes cannot enforce.
     fn config_preview(
         &self,
-        source: GatewaySource,
+        gateway: Arc<Gateway>,
     ) -> impl Future<Output = ControlResult<api::ConfigPreview>> + Send;
     /// Replicates a source that has been compiled without an error, and returns when all live nodes enforce it.
     fn config_apply(

@@ -10,6 +10,7 @@
 
 mod backend;
 mod client;
+pub(crate) mod config;
 pub(crate) mod http;
 pub(crate) mod http_connections;
 pub mod radius_restrictions;

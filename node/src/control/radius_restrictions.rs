@@ -4,13 +4,16 @@
 //! with an extra entry among its files. Earlier releases skip files that the text does not name, so they can still read a
 //! marked revision, and a rollback restores the behaviour of its target along with the files.
 
+use std::sync::Arc;
+
 use crypto::Secret;
 use ipsec::policy::Gateway;
 
 use crate::config::source::RESTRICTIONS_MARKER;
 use crate::config::{GatewaySource, examine};
+use crate::control::config::blocking;
 use crate::control::{Backend, ControlResult};
-use crate::error::{Exit, UserError};
+use crate::error::UserError;
 
 /// The members that are not known to reject restrictions and to read `ignore_attributes`, by name.
 #[derive(Debug, Default)]
@@ -21,26 +24,31 @@ pub struct Support {
     pub silent: Vec<String>,
 }
 
-/// Marks `source` as one that rejects restrictions, if it has RADIUS servers.
+/// Marks `source` as one that rejects restrictions.
 pub fn mark(source: &mut GatewaySource) {
-    if examine(source, 0).0.is_some_and(|gateway| !gateway.radius.is_empty()) {
-        source.files.entry(RESTRICTIONS_MARKER.to_owned()).or_insert_with(|| Secret::from_slice(b"1"));
+    source.files.entry(RESTRICTIONS_MARKER.to_owned()).or_insert_with(|| Secret::from_slice(b"1"));
+}
+
+/// Removes the mark from a source without RADIUS servers. `gateway` is its policy.
+pub fn unmark_if_unused(source: &mut GatewaySource, gateway: &Gateway) {
+    if gateway.radius.is_empty() {
+        source.files.remove(RESTRICTIONS_MARKER);
     }
 }
 
 /// Returns the notices for the administrator before `next` replaces the current revision.
 ///
 /// Fails if `next` uses `ignore_attributes` while a member may run a release that cannot read that key.
-pub async fn review<B: Backend>(backend: &B, next: &GatewaySource) -> ControlResult<Vec<String>> {
-    let Some(gateway) = examine(next, 0).0.filter(|gateway| !gateway.radius.is_empty()) else {
+pub async fn review<B: Backend>(
+    backend: &B,
+    current: Arc<GatewaySource>,
+    next: &Gateway,
+) -> ControlResult<Vec<String>> {
+    if next.radius.is_empty() {
         return Ok(Vec::new());
-    };
-    let current = match backend.config_source(None).await {
-        Ok(current) => examine(&current.source, 0).0.unwrap_or_default(),
-        Err(error) if error.exit == Exit::NotFound => Gateway::default(),
-        Err(error) => return Err(error),
-    };
-    notices(&current, &gateway, &backend.restriction_support().await?)
+    }
+    let current = blocking(move || examine(&current, 0).0.unwrap_or_default()).await?;
+    notices(&current, next, &backend.restriction_support().await?)
 }
 
 fn notices(current: &Gateway, next: &Gateway, support: &Support) -> ControlResult<Vec<String>> {
@@ -108,6 +116,7 @@ mod tests {
         assert!(!warns_only(&marked("")));
         let mut plain = GatewaySource { toml: "version = 1\n".into(), ..GatewaySource::default() };
         mark(&mut plain);
+        unmark_if_unused(&mut plain, &Gateway::default());
         assert!(plain.files.is_empty());
     }
 

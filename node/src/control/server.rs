@@ -21,11 +21,10 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
+use super::config;
 use super::wire::{Call, HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, Request, VERSION};
 use crate::api;
-use crate::config::{GatewaySource, examine};
-use crate::control::radius_restrictions;
-use crate::error::{Exit, StartError, UserError};
+use crate::error::{StartError, UserError};
 use crate::observe::systemd;
 use crate::runtime::accept::accept;
 
@@ -35,9 +34,6 @@ const CONNECTIONS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection whose reply cannot be written within this time is closed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Time that `config show` waits for confirmation by a majority.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Server {
@@ -242,15 +238,16 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         }
         Call::PromoteMember { node } => value(backend.promote_member(node).await),
         Call::RemoveMember { node, accept_risk } => value(backend.remove_member(node, accept_risk).await),
-        Call::ConfigShow { revision } => value(config_show(backend, revision).await),
-        Call::ConfigDiff { source } => value(config_diff(backend, source.into()).await),
+        Call::ClusterVersion => value(config::cluster_version(backend).await),
+        Call::ConfigShow { revision } => value(config::show(backend, revision).await),
+        Call::ConfigDiff { source } => value(config::diff(backend, source.into()).await),
         Call::ConfigApply { source, comment, if_revision } => {
-            value(config_apply(backend, source.into(), comment, if_revision).await)
+            value(config::apply(backend, source.into(), comment, if_revision).await)
         }
         Call::ConfigHistory => {
             value(backend.config_history().await.map(|revisions| api::ConfigHistory { revisions }))
         }
-        Call::ConfigRollback { revision } => value(config_rollback(backend, revision).await),
+        Call::ConfigRollback { revision } => value(config::rollback(backend, revision).await),
         Call::Terminate { sa } => value(backend.terminate(sa).await),
         Call::Rekey { sa } => value(backend.rekey(sa).await),
         Call::Initiate { connection } => value(backend.initiate(connection).await),
@@ -265,94 +262,6 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Backup { accept_risk } => value(backend.backup(accept_risk).await),
         // These span several lines, so `serve_connection` handles them.
         Call::Events { .. } | Call::Sas { .. } | Call::RestorePart { .. } | Call::Restore => Ok(Value::Null),
-    }
-}
-
-async fn config_show<B: Backend>(backend: &B, revision: Option<u64>) -> ControlResult<api::ConfigShown> {
-    let key = backend.fingerprint_key();
-    let timing = backend.timing();
-    // Reply even without a quorum, so that a node in the minority can still be diagnosed.
-    let confirmed = matches!(timeout(CONFIRM_TIMEOUT, backend.catch_up()).await, Ok(Ok(())));
-    match backend.config_source(revision).await {
-        Ok(found) => Ok(api::ConfigShown {
-            current: Some(found.about),
-            confirmed,
-            toml: found.source.redacted(&key),
-            files: found.source.files_shown(&key),
-            timing,
-        }),
-        Err(user_error) if revision.is_none() && user_error.exit == Exit::NotFound => {
-            Ok(api::ConfigShown { current: None, confirmed, toml: String::new(), files: Vec::new(), timing })
-        }
-        Err(user_error) => Err(user_error),
-    }
-}
-
-async fn config_diff<B: Backend>(backend: &B, newer: GatewaySource) -> ControlResult<api::ConfigDiff> {
-    let (revision, changes) = compare(backend, &newer).await?;
-    let api::ConfigPreview { impact, conflicts } = backend.config_preview(newer).await?;
-    Ok(api::ConfigDiff { revision, changes, impact: Some(impact), conflicts })
-}
-
-async fn config_apply<B: Backend>(
-    backend: &B,
-    mut source: GatewaySource,
-    comment: Option<String>,
-    if_revision: Option<u64>,
-) -> ControlResult<api::ConfigApplied> {
-    // The CLI has already validated the source, but the daemon does not trust clients with what it replicates.
-    let (gateway, diagnostics) = examine(&source, 0);
-    if gateway.is_none() {
-        return Err(crate::config::rejection_error(&diagnostics));
-    }
-    backend.catch_up().await?;
-    let (previous, changes) = compare(backend, &source).await?;
-    if let Some(wanted) = if_revision.filter(|wanted| *wanted != previous) {
-        return Err(UserError::failed(format!(
-            "the current revision is {previous}, not {wanted}; nothing was changed"
-        ))
-        .why("another configuration was applied in the meantime")
-        .hint("pontoon config diff FILE"));
-    }
-    radius_restrictions::mark(&mut source);
-    let notices = radius_restrictions::review(backend, &source).await?;
-    let impact = Some(enforceable(backend, source.clone()).await?);
-    let revision = backend.config_apply(source, comment, Some(if_revision.unwrap_or(previous))).await?;
-    Ok(api::ConfigApplied { revision, previous, notices, changes, impact })
-}
-
-async fn config_rollback<B: Backend>(backend: &B, revision: u64) -> ControlResult<api::ConfigApplied> {
-    backend.catch_up().await?;
-    let target = backend.config_source(Some(revision)).await?;
-    let (previous, changes) = compare(backend, &target.source).await?;
-    let notices = radius_restrictions::review(backend, &target.source).await?;
-    let impact = Some(enforceable(backend, target.source).await?);
-    let revision = backend.config_rollback(revision).await?;
-    Ok(api::ConfigApplied { revision, previous, notices, changes, impact })
-}
-
-/// Returns the impact of `source`, or an error if a live node cannot enforce it.
-async fn enforceable<B: Backend>(backend: &B, source: GatewaySource) -> ControlResult<api::ConfigImpact> {
-    let api::ConfigPreview { impact, conflicts } = backend.config_preview(source).await?;
-    if conflicts.is_empty() {
-        return Ok(impact);
-    }
-    Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
-        .why(conflicts.join("\n")))
-}
-
-/// Returns the current revision and the changes from it to `newer`.
-async fn compare<B: Backend>(
-    backend: &B,
-    newer: &GatewaySource,
-) -> ControlResult<(u64, Vec<api::ConfigChange>)> {
-    let key = backend.fingerprint_key();
-    match backend.config_source(None).await {
-        Ok(current) => Ok((current.about.revision, current.source.diff(newer, &key))),
-        Err(user_error) if user_error.exit == Exit::NotFound => {
-            Ok((0, GatewaySource::default().diff(newer, &key)))
-        }
-        Err(user_error) => Err(user_error),
     }
 }
 

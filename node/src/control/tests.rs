@@ -273,7 +273,11 @@ impl Backend for Fake {
         found.cloned().ok_or_else(|| UserError::not_found("there is no such revision"))
     }
 
-    async fn config_preview(&self, _source: GatewaySource) -> ControlResult<api::ConfigPreview> {
+    fn cluster_version(&self) -> ControlResult<u32> {
+        Ok(raft::state::LATEST_VERSION)
+    }
+
+    async fn config_preview(&self, _: Arc<ipsec::policy::Gateway>) -> ControlResult<api::ConfigPreview> {
         Ok(api::ConfigPreview::default())
     }
 

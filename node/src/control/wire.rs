@@ -23,9 +23,9 @@ use crate::error::UserError;
 /// The protocol version. The daemon rejects requests with any other.
 pub const VERSION: u32 = 1;
 /// Maximum size of a request in bytes. Fits the largest configuration in hexadecimal.
-pub const REQUEST_LEN_MAX: usize = 8 << 20;
+pub const REQUEST_LEN_MAX: usize = 80 << 20;
 /// Bytes of a backup in one `Call::RestorePart`.
-pub const RESTORE_PART_LEN: usize = REQUEST_LEN_MAX / 4;
+pub const RESTORE_PART_LEN: usize = 2 << 20;
 /// Maximum size of a reply in bytes. Fits a few hundred thousand SAs.
 pub const REPLY_LEN_MAX: usize = 1 << 30;
 
@@ -52,6 +52,7 @@ pub enum Call {
     Leave { deadline_ms: u64, accept_risk: Vec<String> },
     PromoteMember { node: String },
     RemoveMember { node: String, accept_risk: Vec<String> },
+    ClusterVersion,
     ConfigShow { revision: Option<u64> },
     ConfigDiff { source: WireSource },
     ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> },

@@ -72,7 +72,7 @@ pub async fn start(
     let is_witness = failover_config.witness;
     witness::check_role(&cluster, is_witness)?;
     ctx.gateway.inspect_host().await;
-    ctx.gateway.follow(&cluster.state());
+    ctx.gateway.clone().follow_off_runtime(cluster.state()).await;
 
     let applied = cluster.applied();
     // This timestamp is only informational. Clocks are synchronized afterwards, once all members are known.

@@ -179,7 +179,7 @@ impl Supervisor {
                     Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
                     Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
                         self.reconcile_all().await;
-                        self.context.gateway.follow(&self.context.cluster.state());
+                        self.follow_configuration().await;
                         self.broadcast(|| Message::TouchedAll).await;
                     }
                     Err(RecvError::Closed) => return,
@@ -206,11 +206,21 @@ impl Supervisor {
                         mailbox.send(Message::Touched(spi)).await;
                     }
                 }
-                Touched::Configuration => self.context.gateway.follow(&self.context.cluster.state()),
+                Touched::Configuration => self.follow_configuration().await,
                 Touched::Cluster | Touched::Members | Touched::Cookies | Touched::Tokens => {}
             }
         }
         self.reconcile(&grants).await;
+    }
+
+    /// Selects the newest revision. No takeover waits for its compilation, unless there is no revision to serve meanwhile.
+    async fn follow_configuration(&mut self) {
+        let follow = self.context.gateway.clone().follow_off_runtime(self.context.cluster.state());
+        if self.context.gateway.load().revision == 0 {
+            follow.await;
+        } else {
+            tokio::spawn(follow);
+        }
     }
 
     async fn reconcile_all(&mut self) {

@@ -26,6 +26,7 @@ use super::cookies::RotateCookieSecret;
 use super::members::{Draining, NewMember, NodeId, ProcessStart, Suffrage, Unfence, VotersAt};
 use super::segments::{Assign, Cause, Owner, SegmentState, SetStandby, Takeover};
 use super::tokens::{CreateToken, TokenId, TokenProof, TokenUse};
+use super::upload::Part;
 use super::version::ClusterId;
 #[cfg(feature = "next-version")]
 use super::version::{LATEST_VERSION, supported_version};
@@ -143,6 +144,7 @@ impl From<&Command> for pb::Kind {
                 at: it.at.0,
                 by: it.by.clone(),
             }),
+            Command::ConfigurePart(it) => pb::Kind::ConfigurePart(it.into()),
             Command::RotateCookieSecret(it) => pb::Kind::RotateCookieSecret(pb::RotateCookieSecret {
                 expected_version: it.expected_version,
                 secret: it.secret.as_bytes().to_vec(),
@@ -243,6 +245,7 @@ impl TryFrom<pb::Kind> for Command {
                 at: Millis(it.at),
                 by: it.by,
             }),
+            pb::Kind::ConfigurePart(it) => Command::ConfigurePart(it.into()),
             pb::Kind::RotateCookieSecret(it) => Command::RotateCookieSecret(RotateCookieSecret {
                 expected_version: it.expected_version,
                 secret: Secret::from(it.secret),
@@ -388,6 +391,23 @@ fn segment_epochs(segments: &[(Segment, Epoch)]) -> Vec<pb::SegmentEpoch> {
 
 fn segments(segments: Vec<pb::SegmentEpoch>) -> Result<Vec<(Segment, Epoch)>> {
     segments.into_iter().map(|it| Ok((segment(it.segment)?, Epoch(it.epoch)))).collect()
+}
+
+impl From<&Part> for pb::Part {
+    fn from(it: &Part) -> Self {
+        pb::Part {
+            upload: it.upload,
+            offset: it.offset,
+            total: it.total,
+            octets: it.bytes.as_bytes().to_vec(),
+        }
+    }
+}
+
+impl From<pb::Part> for Part {
+    fn from(it: pb::Part) -> Self {
+        Part { upload: it.upload, offset: it.offset, total: it.total, bytes: Secret::from(it.octets) }
+    }
 }
 
 pub(super) fn files(files: &BTreeMap<String, Secret>) -> Vec<pb::File> {

@@ -16,6 +16,7 @@ use super::cookies::RotateCookieSecret;
 use super::members::{Draining, NewMember, NodeId, ProcessStart, Suffrage, Unfence};
 use super::segments::{Assign, SetStandby};
 use super::tokens::{CreateToken, TokenUse};
+use super::upload::Part;
 use super::version::ClusterId;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -54,6 +55,8 @@ pub enum Command {
     Sa(Change),
     Reserve(Reserve),
     Configure(Configure),
+    /// A part of a large `Configure`; see [`Configure::commands`].
+    ConfigurePart(Part),
     RotateCookieSecret(RotateCookieSecret),
     SetClusterVersion(u32),
     CreateToken(CreateToken),
@@ -101,7 +104,7 @@ impl Command {
             Command::SweepTokens(_) => super::LATEST_VERSION + 1,
             Command::AddMember(add) => super::addresses::min_version(&add.member.address),
             Command::Incarnate { start, .. } => super::addresses::min_version(&start.address),
-            Command::AddWitness(_) => 2,
+            Command::AddWitness(_) | Command::ConfigurePart(_) => 2,
             _ => 1,
         }
     }
@@ -122,6 +125,7 @@ impl Command {
             Command::Sa(_) => "sa",
             Command::Reserve(_) => "reserve",
             Command::Configure(_) => "configure",
+            Command::ConfigurePart(_) => "configure-part",
             Command::RotateCookieSecret(_) => "rotate-cookie-secret",
             Command::SetClusterVersion(_) => "set-cluster-version",
             Command::CreateToken(_) => "create-token",

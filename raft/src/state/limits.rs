@@ -20,10 +20,19 @@ pub const CONFIGURATION_LEN_MAX: usize = 1 << 20;
 /// Number of files that a configuration references, and their total size in bytes, names included.
 pub const FILES_MAX: usize = 1024;
 pub const FILES_LEN_MAX: usize = 2 << 20;
+/// From cluster version 2, in place of the three limits above: the size of the text and the files together, in bytes,
+/// and the number of files.
+pub const LARGE_LEN_MAX: usize = 32 << 20;
+pub const LARGE_FILES_MAX: usize = 250_000;
+/// Length of an encoded large configuration, and of each part in which it is sent, in bytes.
+pub const UPLOAD_LEN_MAX: usize = LARGE_LEN_MAX + 16 * LARGE_FILES_MAX + 4 * COMMENT_LEN_MAX;
+pub const PART_LEN_MAX: usize = 256 << 10;
 /// Length of a revision's comment or author, in bytes.
 pub const COMMENT_LEN_MAX: usize = 1024;
 /// Retained revisions, including the active one.
 pub const HISTORY_MAX: usize = 32;
+/// Size in bytes to which a large configuration trims the retained revisions. Every snapshot contains them.
+pub const HISTORY_LEN_MAX: usize = 2 * LARGE_LEN_MAX;
 
 /// Child SAs in one `Reserve`.
 pub const RESERVE_MAX: usize = 4096;
@@ -41,6 +50,11 @@ pub const COOKIE_SECRET_LEN: usize = 32;
 
 /// Length of one snapshot record, in bytes. The longest record is a configuration.
 pub const SNAPSHOT_RECORD_LEN_MAX: usize = 16 << 20;
+/// Length in bytes above which a snapshot holds a revision in parts.
+pub const REVISION_RECORD_LEN_MAX: usize = 4 << 20;
 
 const _: () = assert!(HISTORY_MAX > 1, "a rollback needs an earlier revision");
-const _: () = assert!(CONFIGURATION_LEN_MAX + FILES_LEN_MAX + 2 * COMMENT_LEN_MAX < SNAPSHOT_RECORD_LEN_MAX);
+const _: () = assert!(
+    CONFIGURATION_LEN_MAX + FILES_LEN_MAX + 16 * FILES_MAX + 4 * COMMENT_LEN_MAX < REVISION_RECORD_LEN_MAX,
+    "cluster version 1 reads no parts"
+);

@@ -39,6 +39,7 @@ mod stored;
 mod successor;
 mod tokens;
 mod tombstones;
+mod upload;
 mod version;
 
 #[cfg(test)]
@@ -60,6 +61,7 @@ pub use snapshot::{SnapshotDecoder, SnapshotError};
 pub use stale::Stale;
 pub use tokens::{CreateToken, Token, TokenId, TokenProof, TokenUse, Tokens};
 pub use tombstones::Tombstones;
+pub use upload::Part;
 pub use version::{Cluster, ClusterId, LATEST_VERSION, supported_version, unsupported_version_message};
 
 use std::net::IpAddr;
@@ -219,6 +221,10 @@ impl State {
             Command::Configure(configure) => {
                 let revision = self.configurations.configure(configure)?;
                 Ok((Effect::Configured(revision), vec![Touched::Configuration]))
+            }
+            Command::ConfigurePart(part) => {
+                let revision = self.configurations.add_part(part)?;
+                Ok((revision.map_or(Effect::Done, Effect::Configured), vec![Touched::Configuration]))
             }
             Command::RotateCookieSecret(rotate) => {
                 let version = self.cookies.rotate(rotate)?;

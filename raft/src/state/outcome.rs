@@ -132,6 +132,8 @@ pub enum Refusal {
         current: u64,
     },
     TooLarge,
+    /// Another configuration has replaced the earlier parts of this one.
+    UploadReplaced,
     CookieSecretChanged {
         current: u32,
     },
@@ -219,6 +221,7 @@ impl fmt::Display for Refusal {
             Refusal::BadGranters => "the list of fence granters is not sorted",
             Refusal::VotersChanged => "the set of voters has changed",
             Refusal::StandbyIsOwner => "the standby is the owner",
+            Refusal::UploadReplaced => "another configuration was applied at the same time",
             Refusal::TooLarge => "the size limit is exceeded",
             Refusal::BadCookieSecret => "the cookie secret must be a new 32-byte value",
         })

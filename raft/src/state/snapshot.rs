@@ -1,8 +1,8 @@
 //! Serializes the state as a stream of records, and computes the digest over them.
 //!
 //! ```text
-//!   header  cluster  member*  segment*  ike*  lease*  configuration*  cookies  tombstone*  token*  end
-//!           '----------------- the digest is over these ------------------------------------'
+//!   header  cluster  member*  segment*  ike*  lease*  configuration*  upload*  cookies  tombstone*  token*  end
+//!           '----------------- the digest is over these ---------------------------------------------'
 //! ```
 //!
 //! Each record is a format version byte followed by a protobuf (tags are never reused). Tables appear in the order
@@ -24,11 +24,12 @@ use super::State;
 use super::codec::{self, DecodeError, FORMAT, Result, required, strip_format};
 use super::config::Configuration;
 use super::cookies::Cookies;
-use super::limits::SNAPSHOT_RECORD_LEN_MAX;
+use super::limits::{REVISION_RECORD_LEN_MAX, SNAPSHOT_RECORD_LEN_MAX};
 use super::members::{Member, NodeId};
 use super::pools::{Lease, LeaseStatus};
 use super::segments::{Grant, Owner};
 use super::tokens::{Token, TokenId};
+use super::upload::{Part, Upload};
 use super::version::{Cluster, supported_version, unsupported_version_message};
 pub(super) use crate::proto::snapshot as pb;
 
@@ -49,7 +50,7 @@ pub enum SnapshotError {
 
 impl State {
     /// Returns a digest that is equal on all nodes with the same applied index (I10). It excludes the applied index, so
-    /// no-op commands do not change it. Encodes only the SAs and leases that have changed since the last call, but
+    /// no-op commands do not change it. Encodes only the SAs, leases and revisions that have changed since the last call, but
     /// visits all of them.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = Digest(Vec::with_capacity(32 * (self.sas.len() + self.leases.held_len())));
@@ -60,7 +61,17 @@ impl State {
         for stored in self.leases.stored() {
             digest.0.extend_from_slice(stored.hash.get_or_init(|| sha256(&[&encode_lease(&stored.lease)])));
         }
-        self.after_leases().for_each(|record| digest.add(&record));
+        for stored in self.configurations.stored() {
+            let hashes =
+                || encode_revision(&stored.value.configuration).iter().flat_map(|it| sha256(&[it])).collect();
+            digest.0.extend_from_slice(stored.hashes.get_or_init(hashes));
+        }
+        for stored in self.configurations.upload.parts() {
+            digest.0.extend_from_slice(
+                stored.hashes.get_or_init(|| sha256(&[&encode_upload(&stored.value)]).to_vec()),
+            );
+        }
+        self.after_configurations().for_each(|record| digest.add(&record));
         digest.finish()
     }
 
@@ -125,7 +136,15 @@ impl State {
     fn body(&self) -> impl Iterator<Item = (Vec<u8>, Option<&IkeRecord>)> {
         let plain = |record: Vec<u8>| (record, None);
         let sas = self.sas.iter().map(|it| (encode_sa(it), Some(&**it)));
-        let rest = self.leases.iter().map(encode_lease).chain(self.after_leases());
+        let history = self.configurations.history().flat_map(|it| encode_revision(it));
+        let upload = self.configurations.upload.parts().map(|it| encode_upload(&it.value));
+        let rest = self
+            .leases
+            .iter()
+            .map(encode_lease)
+            .chain(history)
+            .chain(upload)
+            .chain(self.after_configurations());
         self.before_sas().map(plain).chain(sas).chain(rest.map(plain))
     }
 
@@ -136,13 +155,12 @@ impl State {
         cluster.chain(members).chain(segments).map(encode_record)
     }
 
-    fn after_leases(&self) -> impl Iterator<Item = Vec<u8>> {
-        let history = self.configurations.history().map(|it| pb::Kind::Configuration((&**it).into()));
+    fn after_configurations(&self) -> impl Iterator<Item = Vec<u8>> {
         let cookies = std::iter::once_with(|| pb::Kind::Cookies((&self.cookies).into()));
         let tombstones = self.tombstones.iter().filter(|_| !Mutant::LostDelete.is_injected());
         let tombstones = tombstones.map(|it| pb::Kind::Tombstone(it.into()));
         let tokens = self.tokens.iter().map(|it| pb::Kind::Token(it.into()));
-        history.chain(cookies).chain(tombstones).chain(tokens).map(encode_record)
+        cookies.chain(tombstones).chain(tokens).map(encode_record)
     }
 }
 
@@ -152,6 +170,8 @@ pub struct SnapshotDecoder {
     state: State,
     records: u64,
     position: Position,
+    /// The parts of the revision that is being read.
+    revision: Upload,
     digest: [u8; 32],
 }
 
@@ -237,6 +257,18 @@ impl SnapshotDecoder {
             }
             pb::Kind::Lease(it) => state.leases.restore(it.try_into()?),
             pb::Kind::Configuration(it) => state.configurations.restore(it.into()),
+            pb::Kind::ConfigurationPart(it) => match self.revision.push(&it.into()) {
+                Ok(None) => Ok(()),
+                Ok(Some(whole)) => match pb::Configuration::decode(whole.as_bytes()) {
+                    Ok(it) => state.configurations.restore(it.into()),
+                    Err(_) => Err("a malformed revision"),
+                },
+                Err(_) => Err("parts of a revision that do not fit together"),
+            },
+            pb::Kind::UploadPart(it) => match state.configurations.upload.push(&it.into()) {
+                Ok(None) => Ok(()),
+                Ok(Some(_)) | Err(_) => Err("parts that are not those of an unfinished upload"),
+            },
             pb::Kind::Cookies(it) => {
                 state.cookies = it.into();
                 Ok(())
@@ -245,6 +277,21 @@ impl SnapshotDecoder {
         };
         restored.map_err(SnapshotError::Invalid)
     }
+}
+
+/// Encodes a revision as one record, or in parts if it exceeds what cluster version 1 can store.
+fn encode_revision(configuration: &Configuration) -> Vec<Vec<u8>> {
+    let message = pb::Configuration::from(configuration);
+    if message.encoded_len() <= REVISION_RECORD_LEN_MAX {
+        return vec![encode_record(pb::Kind::Configuration(message))];
+    }
+    let whole = Secret::from(message.encode_to_vec());
+    let parts = Part::split(configuration.revision, whole.as_bytes());
+    parts.map(|part| encode_record(pb::Kind::ConfigurationPart((&part).into()))).collect()
+}
+
+fn encode_upload(part: &Part) -> Vec<u8> {
+    encode_record(pb::Kind::UploadPart(part.into()))
 }
 
 /// Hash of the hashes of the records, so that their boundaries count too.

@@ -18,13 +18,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 use ipsec::policy::Gateway;
+use raft::blocking::run_blocking;
 use raft::state::{Configuration, State};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::config::crl_cache::CrlCache;
 use crate::config::{self, GatewaySource, NodeConfig};
 use conflicts::Advertised;
 use host::Host;
+
+/// How long a node stays ready while it compiles a new revision and routes its networks.
+const ACTIVATION_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 #[derive(Clone, Debug, Default)]
 pub struct CurrentGateway(Arc<GatewayState>);
@@ -42,6 +47,8 @@ struct GatewayState {
     selection: watch::Sender<Selection>,
     active: ArcSwap<Gateway>,
     enforced: watch::Sender<u64>,
+    /// When `is_recent` last found the newest revision active.
+    up_to_date_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -107,6 +114,13 @@ impl CurrentGateway {
     /// Returns the active configuration, whose revision is 0 if there is none yet.
     pub fn load(&self) -> Guard<Arc<Gateway>> {
         self.0.active.load()
+    }
+
+    /// Like `follow`, on a blocking thread, because compiling a large revision takes seconds.
+    pub async fn follow_off_runtime(self, state: Arc<State>) {
+        if let Err(error) = run_blocking(move || self.follow(&state)).await {
+            tracing::error!(%error, "cannot compile the gateway configuration");
+        }
     }
 
     /// Selects the newest revision of `state` that this node can enforce. Never selects an older revision than before,
@@ -208,6 +222,17 @@ impl CurrentGateway {
     pub fn is_up_to_date(&self, state: &State) -> bool {
         let wanted = state.configuration().map_or(0, |configuration| configuration.revision);
         self.0.selection.borrow().revision >= wanted && self.pending().is_none()
+    }
+
+    /// Like `is_up_to_date`, but allows for the activation of a revision that replaces another. Otherwise all nodes
+    /// would stop being ready together, and a router or load balancer would drop the service address.
+    pub fn is_recent(&self, state: &State) -> bool {
+        let mut at = self.0.up_to_date_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_up_to_date(state) {
+            *at = (self.load().revision > 0).then(Instant::now);
+            return true;
+        }
+        at.is_some_and(|at| at.elapsed() < ACTIVATION_TIME_MAX)
     }
 }
 

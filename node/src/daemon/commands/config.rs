@@ -15,52 +15,111 @@ use ipsec::policy::Gateway;
 use ipsec::record::Phase;
 use ipsec::types::Millis;
 use raft::Cluster;
-use raft::state::{NodeId, State};
+use raft::state::{Configuration, Configure, Effect, NodeId, State};
 
-use crate::api::{ConfigImpact, ConfigPreview, SaRef};
+use crate::api::{ConfigImpact, ConfigPreview, ConfigRevision, SaRef};
+use crate::cluster::propose::propose;
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
+use crate::config::GatewaySource;
 use crate::config::active::conflicts;
 use crate::config::active::conflicts::Conflict;
-use crate::config::{self, GatewaySource};
+use crate::control::config::blocking;
 use crate::control::{Backend, ControlResult};
 use crate::daemon::Daemon;
 use crate::daemon::commands::name_of;
 use crate::error::{Exit, UserError};
+use crate::observe::{Event, rfc3339};
 
 /// Time allowed for live nodes to enforce a committed revision.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Additional time for each MiB of the revision, which every node must compile.
+const ENFORCE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
 /// Timeout and concurrency limit for terminating revoked tunnels on nodes of an older release.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_TERMINATIONS_MAX: usize = 16;
 
 impl Daemon {
-    /// Reports what applying `source` would do, without changing anything.
-    pub(crate) async fn preview(&self, source: GatewaySource) -> ControlResult<ConfigPreview> {
+    /// Commits `source` as a new revision and waits until every live node enforces it.
+    pub(crate) async fn configure(
+        &self,
+        source: GatewaySource,
+        comment: Option<String>,
+        if_revision: Option<u64>,
+    ) -> ControlResult<ConfigRevision> {
+        let cluster = self.member()?;
+        let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
+        if let Some(wanted) = if_revision.filter(|wanted| *wanted != current) {
+            return Err(UserError::failed(format!("the active revision is {current}, not {wanted}"))
+                .hint("pontoon config diff   (shows what has changed)"));
+        }
+        let timeout = ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (source.size() >> 20) as u32;
+        let configure = Configure {
+            expected_revision: current,
+            toml: source.toml,
+            files: source.files,
+            comment: comment.unwrap_or_default(),
+            at: self.clock.utc(),
+            by: self.config.name.clone(),
+        };
+        let version = self.cluster_version()?;
+        let mut commands = blocking(move || configure.commands(version)).await?;
+        let last = commands.pop().expect("a revision has a command");
+        for part in commands {
+            // Only the last part changes the configuration.
+            propose(&cluster, part).await.map_err(|error| match error.exit {
+                Exit::TimedOut => UserError::no_quorum("no response from a majority; nothing was changed")
+                    .hint("pontoon status"),
+                _ => error,
+            })?;
+        }
+        let committed = propose(&cluster, last).await?;
+        let state = cluster.state();
+        let revision = match committed.effect {
+            Effect::Configured(revision) => revision,
+            _ => current,
+        };
+        let configuration = state
+            .revision(revision)
+            .ok_or_else(|| UserError::failed("another configuration was applied at the same time"))?;
+        let about = revision_info(&state, configuration);
+        self.observe.emit(Event::ConfigApplied {
+            revision,
+            node: self.config.name.clone(),
+            comment: about.comment.clone(),
+            rollback_of: about.rollback_of,
+        });
+        self.confirm(&cluster, revision, committed.index, timeout).await?;
+        Ok(about)
+    }
+
+    /// Reports what applying `new` would do, without changing anything.
+    pub(crate) async fn preview(&self, new: Arc<Gateway>) -> ControlResult<ConfigPreview> {
         let cluster = self.member()?;
         let wanted = StatsRequest { host: true, ..StatsRequest::default() };
         let nodes = stats::gather(&cluster, &self.rpc, &wanted, stats::RPC_TIMEOUT).await;
         let (state, old, utc) = (cluster.state(), self.gateway.load().clone(), self.clock.utc());
-        let preview = tokio::task::spawn_blocking(move || {
-            let new = config::compile(&source, 0).map_err(|found| config::rejection_error(&found))?;
-            Ok(ConfigPreview {
-                impact: impact(&state, &old, &new, utc),
-                conflicts: new_conflicts(&state, &nodes, &old, &new),
-            })
-        });
-        preview
-            .await
-            .map_err(|error| UserError::failed("the configuration could not be checked").why(error))?
+        blocking(move || ConfigPreview {
+            impact: impact(&state, &old, &new, utc),
+            conflicts: new_conflicts(&state, &nodes, &old, &new),
+        })
+        .await
     }
 
     /// Waits until every live node enforces `revision`, which was committed at log index `index`.
-    pub(crate) async fn confirm(&self, cluster: &Cluster, revision: u64, index: u64) -> ControlResult<()> {
+    async fn confirm(
+        &self,
+        cluster: &Cluster,
+        revision: u64,
+        index: u64,
+        timeout: Duration,
+    ) -> ControlResult<()> {
         let state = cluster.state();
         let probe = StatsRequest::default();
         let live = stats::gather(cluster, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
         let wanted = StatsRequest { applied: index, ..StatsRequest::default() };
-        let confirmed = stats::gather_from(live.into_keys(), &self.rpc, &wanted, ENFORCE_TIMEOUT).await;
+        let confirmed = stats::gather_from(live.into_keys(), &self.rpc, &wanted, timeout).await;
         // A node that has failed in the meantime is not live; it decides at its next start.
         let silent = state.members().iter().map(|member| member.id).filter(|id| !confirmed.contains_key(id));
         let late = stats::gather_from(silent, &self.rpc, &probe, stats::RPC_TIMEOUT).await;
@@ -78,7 +137,7 @@ impl Daemon {
                     exit = Exit::Failed;
                     problems.push(format!("{name}: {problem}"));
                 }
-                (_, None) => problems.push(format!("{name}: not confirmed within {ENFORCE_TIMEOUT:?}")),
+                (_, None) => problems.push(format!("{name}: not confirmed within {timeout:?}")),
             }
         }
         let remaining =
@@ -131,6 +190,21 @@ impl Daemon {
             remaining -= usize::from(result.err().is_none_or(|error| error.exit == Exit::NotFound));
         }
         remaining
+    }
+}
+
+pub(super) fn revision_info(state: &State, configuration: &Configuration) -> ConfigRevision {
+    let same = |older: &&Arc<Configuration>| {
+        older.revision < configuration.revision
+            && older.toml == configuration.toml
+            && older.files == configuration.files
+    };
+    ConfigRevision {
+        revision: configuration.revision,
+        applied_at: rfc3339(std::time::UNIX_EPOCH + Duration::from_millis(configuration.at.0)),
+        node: configuration.by.clone(),
+        comment: (!configuration.comment.is_empty()).then(|| configuration.comment.clone()),
+        rollback_of: state.history().find(same).map(|older| older.revision),
     }
 }
 

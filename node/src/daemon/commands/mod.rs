@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 use crypto::Secret;
 use crypto::prf::Prf;
 use ipsec::ike::SaCommand;
+use ipsec::policy::Gateway;
 use ipsec::record::{ChildPhase, IkeRecord, Phase};
 use ipsec::types::{ChildSpi, Segment};
-use raft::state::{
-    Cause, Command, Configuration, Configure, Draining, Effect, Member, NodeId, State, Touched,
-};
+use raft::state::{Cause, Command, Draining, Member, NodeId, State, Touched};
 use raft::{Applied, Cluster, ProposeError};
 use tokio::sync::oneshot;
 
+use self::config::revision_info;
 use self::status::Overview;
 use crate::api;
 use crate::api::SaRef;
@@ -180,8 +180,12 @@ impl Backend for Daemon {
         Ok(ConfigSource { about: revision_info(&state, configuration), source: source_of(configuration) })
     }
 
-    async fn config_preview(&self, source: GatewaySource) -> ControlResult<api::ConfigPreview> {
-        self.preview(source).await
+    fn cluster_version(&self) -> ControlResult<u32> {
+        Ok(self.member()?.state().cluster().map_or(1, |cluster| cluster.version))
+    }
+
+    async fn config_preview(&self, gateway: Arc<Gateway>) -> ControlResult<api::ConfigPreview> {
+        self.preview(gateway).await
     }
 
     async fn config_apply(
@@ -190,38 +194,7 @@ impl Backend for Daemon {
         comment: Option<String>,
         if_revision: Option<u64>,
     ) -> ControlResult<api::ConfigRevision> {
-        let cluster = self.member()?;
-        let current = cluster.state().configuration().map_or(0, |configuration| configuration.revision);
-        if let Some(wanted) = if_revision.filter(|wanted| *wanted != current) {
-            return Err(UserError::failed(format!("the active revision is {current}, not {wanted}"))
-                .hint("pontoon config diff   (shows what has changed)"));
-        }
-        let configure = Configure {
-            expected_revision: current,
-            toml: source.toml,
-            files: source.files,
-            comment: comment.unwrap_or_default(),
-            at: self.clock.utc(),
-            by: self.config.name.clone(),
-        };
-        let committed = propose(&cluster, Command::Configure(configure)).await?;
-        let state = cluster.state();
-        let revision = match committed.effect {
-            Effect::Configured(revision) => revision,
-            _ => current,
-        };
-        let configuration = state
-            .revision(revision)
-            .ok_or_else(|| UserError::failed("another configuration was applied at the same time"))?;
-        let about = revision_info(&state, configuration);
-        self.observe.emit(Event::ConfigApplied {
-            revision,
-            node: self.config.name.clone(),
-            comment: about.comment.clone(),
-            rollback_of: about.rollback_of,
-        });
-        self.confirm(&cluster, revision, committed.index).await?;
-        Ok(about)
+        self.configure(source, comment, if_revision).await
     }
 
     async fn config_history(&self) -> ControlResult<Vec<api::ConfigRevision>> {
@@ -400,7 +373,7 @@ impl Backend for Daemon {
         if Segment::all().any(|segment| state.segment(segment).owner.is_none()) {
             return Ready::No("some segments have no owner yet".into());
         }
-        if !self.gateway.is_up_to_date(&state) || self.gateway.is_unusable() {
+        if !self.gateway.is_recent(&state) || self.gateway.is_unusable() {
             return Ready::No("the configuration is not active yet".into());
         }
         if !self.steering_up() && !self.config.is_witness() {
@@ -591,21 +564,6 @@ fn find_sa(state: &State, sa: SaRef) -> Option<(Arc<IkeRecord>, Option<ChildSpi>
         SaRef::Child(spi) => {
             state.find_child(spi).map(|(record, child)| (record.clone(), Some(child.spi_in)))
         }
-    }
-}
-
-fn revision_info(state: &State, configuration: &Configuration) -> api::ConfigRevision {
-    let same = |older: &&Arc<Configuration>| {
-        older.revision < configuration.revision
-            && older.toml == configuration.toml
-            && older.files == configuration.files
-    };
-    api::ConfigRevision {
-        revision: configuration.revision,
-        applied_at: rfc3339(std::time::UNIX_EPOCH + Duration::from_millis(configuration.at.0)),
-        node: configuration.by.clone(),
-        comment: (!configuration.comment.is_empty()).then(|| configuration.comment.clone()),
-        rollback_of: state.history().find(same).map(|older| older.revision),
     }
 }
 

@@ -17,7 +17,7 @@ pub async fn run(member: MemberWatch, gateway: CurrentGateway, observe: Observe)
         gateway.inspect_host().await;
         // Before the first selection, the state may still be that of an old snapshot.
         if selection.borrow_and_update().revision > 0 {
-            gateway.follow(&cluster.state());
+            gateway.clone().follow_off_runtime(cluster.state()).await;
         }
         let problem = gateway.problem();
         let usable = !gateway.is_unusable();

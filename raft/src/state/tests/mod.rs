@@ -9,6 +9,7 @@ mod sas;
 mod stale;
 mod successor;
 mod tokens;
+mod upload;
 mod witness;
 
 use std::collections::BTreeMap;
