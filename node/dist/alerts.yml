@@ -25,7 +25,7 @@ groups:
         annotations: { summary: "pontoon on {{ $labels.instance }}: {{ $labels.code }}" }
       - alert: PontoonWarning
         expr: |
-          pontoon_health{code=~"config-not-enforced|steering-settings|guard-missing|route-conflict"} == 1
+          pontoon_health{code=~"config-not-enforced|steering-settings|neighbour-proxy|guard-missing|route-conflict"} == 1
           or pontoon_health{code=~"not-a-member|no-spare-node|even-voters|tunnel-down|node-down|catching-up"} == 1
           or pontoon_health{code=~"log-unverified|stale-sas|voter-lagging|starting|disk-slow|block-waits"} == 1
           or pontoon_health{code=~"path-down|unreachable"} == 1

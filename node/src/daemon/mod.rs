@@ -361,6 +361,9 @@ impl Daemon {
                 filter_sync::run(filter, member(), gateway(), observe(), filter_requests),
             );
         }
+        let datapath = worker();
+        let proxy = steering.neighbour_proxy(Arc::new(move || datapath.holds_lease()));
+        actor::spawn_critical("neighbour-proxy", stop(), tasks::proxy::run(proxy, member(), observe()));
         let reconciler = steering.reconciler().map_err(steering_error)?;
         let links = LinkWatch::open()
             .map_err(|error| UserError::failed("cannot monitor network devices").why(error))?;

@@ -7,6 +7,7 @@ use ipsec::policy::Network;
 use super::{
     Config, Device, MTU_MIN, Mode, RELAY_HEADERS_V4, RELAY_HEADERS_V6, ServiceAddress, Side, SteeringError,
 };
+use crate::config::networks::masked;
 use crate::io::netlink::{Address, Link, Netlink};
 
 /// Looks up a device by name. `setting` is the configuration key to cite in the error.
@@ -56,7 +57,11 @@ pub(super) async fn devices(
                 own.retain(|ip| !known.own.contains(ip));
                 known.own.extend(own);
             }
-            None => devices.push(Device { link, mode: side.mode, ips, own }),
+            None => {
+                let connected = addresses.iter().filter(|own| own.link == link.index);
+                let subnets = connected.map(|own| masked(own.ip, own.prefix)).collect();
+                devices.push(Device { link, mode: side.mode, ips, own, subnets });
+            }
         }
     }
     devices

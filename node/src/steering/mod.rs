@@ -30,6 +30,7 @@ pub mod filter_handle;
 pub mod forward;
 mod guard;
 mod neighbour;
+mod proxy;
 mod ranges;
 mod reception;
 mod reconcile;
@@ -43,6 +44,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipsec::policy::Network;
 use tokio::runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -53,6 +55,7 @@ use crate::io::netlink::{Link, Netlink, NetlinkError};
 
 pub use error::SteeringError;
 pub use filter::Filter;
+pub use proxy::NeighbourProxy;
 pub use reception::ReceptionFailure;
 pub use reconcile::{ReconcileReport, Reconciler};
 pub use responder::ResponderStats;
@@ -117,6 +120,8 @@ struct Device {
     ips: Vec<IpAddr>,
     /// The node's own addresses in the service subnets; in mode `external`, all of its addresses on the device.
     own: Vec<IpAddr>,
+    /// The connected networks of the device.
+    subnets: BTreeSet<Network>,
 }
 
 /// An address with the prefix of the link that it belongs to.
@@ -207,6 +212,11 @@ impl Steering {
     /// Returns a view of the devices on which the kernel can forward, as the reconciler finds them.
     pub fn forwarding_ports(&self) -> forward::PortWatch {
         forward::PortWatch::new(self.config.clone(), self.observed.subscribe())
+    }
+
+    /// Creates the proxy for leased addresses on the inside link. It follows the devices that the reconciler finds.
+    pub fn neighbour_proxy(&self, entitled: Entitled) -> NeighbourProxy {
+        NeighbourProxy::new(self.config.inside.clone(), self.observed.subscribe(), entitled)
     }
 
     /// Waits until the reconciler has found devices other than those in use.

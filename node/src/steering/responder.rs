@@ -28,7 +28,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const _: () = assert!(PROBE_INTERVAL.as_millis() * PROBES as u128 <= PROBE_TIME.as_millis());
 
 /// Delays of the repeats after the first announcement, which a link that has just come up may lose.
-const ANNOUNCE_REPEATS: [Duration; 4] =
+pub(super) const ANNOUNCE_REPEATS: [Duration; 4] =
     [Duration::from_millis(50), Duration::from_millis(250), Duration::from_secs(1), Duration::from_secs(3)];
 
 /// Timeout of the first announcement on a device.
@@ -37,7 +37,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(50);
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Delay after a receive error, which means that the device is down or deleted.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Counters of the responder tasks since `hold`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

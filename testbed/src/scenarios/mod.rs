@@ -37,6 +37,7 @@ mod http_limits;
 mod init_flood;
 mod initiator;
 mod join_refusals;
+mod lan_pool;
 mod load_balance;
 pub(crate) mod many_tunnels;
 mod membership;
@@ -133,6 +134,7 @@ pub fn all() -> Vec<Scenario> {
         external_steering::LIST,
         forwarding::LIST,
         firewall::LIST,
+        lan_pool::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,

@@ -8,6 +8,7 @@ pub mod forwarding;
 pub mod health;
 pub mod host;
 pub mod pmtu;
+pub mod proxy;
 pub mod stats;
 pub mod steering;
 pub mod time_sync;
