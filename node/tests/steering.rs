@@ -254,7 +254,7 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
         let moved = with(|c| c.outside.addresses[0] = service("198.51.100.1", 24));
         refused(moved, "no address on out0", "ip address add").await;
         let own = with(|c| c.outside.addresses[0] = service("192.0.2.11", 24));
-        refused(own, "192.0.2.11 is already installed on out0", "remove").await;
+        refused(own, "192.0.2.11 is already installed on out0", "outside.steering = \"external\"").await;
         run("sysctl -qw net.ipv4.conf.in0.forwarding=0");
         refused(config(), "net.ipv4.conf.in0.forwarding = 0", "net.ipv4.ip_forward=1").await;
         run("sysctl -qw net.ipv4.conf.in0.forwarding=1");

@@ -87,6 +87,7 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
     let interfaces = config.iter().flat_map(|config| &config.interfaces);
     checks.extend(interfaces.flat_map(|it| [link(&it.outside.device), link(&it.inside.device)]));
     let steering = config.as_ref().and_then(steering_config);
+    checks.extend(steering.iter().flat_map(requirements::addresses).map(|it| required("addresses", it)));
     checks.extend(requirements::sysctls(steering.as_ref()).into_iter().map(|it| required("sysctl", it)));
     checks.push(required("kernel", requirements::kernel(steering.as_ref())));
     report(checks, args, context)

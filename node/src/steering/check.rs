@@ -39,7 +39,7 @@ pub(super) async fn devices(
         };
         let (mut ips, mut own) = (Vec::new(), Vec::new());
         for service in &side.addresses {
-            match own_address(service, side.mode, &link, addresses, tun) {
+            match own_address(service, (section, side.mode), &link, addresses, tun) {
                 Ok(found) => {
                     ips.push(service.ip);
                     own.extend(found);
@@ -80,19 +80,19 @@ async fn side_link(netlink: &Netlink, section: &'static str, side: &Side) -> Res
     Ok(link)
 }
 
-/// Returns the node's own address on `link` in the subnet of `service`; only mode `external` works without one. Fails
-/// if the service address is on any device but the TUN.
+/// Returns the node's own address on `link` in the subnet of `service`; only mode `external` works without one. The
+/// other modes also fail if the service address is on any device but the TUN.
 fn own_address(
     service: &ServiceAddress,
-    mode: Mode,
+    (section, mode): (&'static str, Mode),
     link: &Link,
     addresses: &[Address],
     tun: Option<u32>,
 ) -> Result<Option<IpAddr>, SteeringError> {
     let elsewhere = |own: &&Address| own.ip == service.ip && tun.is_some_and(|tun| own.link != tun);
-    if let Some(own) = addresses.iter().find(elsewhere) {
+    if let Some(own) = addresses.iter().find(elsewhere).filter(|_| mode != Mode::External) {
         let device = if own.link == link.index { link.name.clone() } else { format!("device {}", own.link) };
-        return Err(SteeringError::AddressInstalled { ip: service.ip, device });
+        return Err(SteeringError::AddressInstalled { ip: service.ip, device, section });
     }
     match addresses.iter().find(|own| own.link == link.index && in_subnet(service, own)) {
         None if mode != Mode::External => {
@@ -109,9 +109,11 @@ pub(super) async fn tun_mtu(
     netlink: &Netlink,
     config: &Config,
     addresses: &[Address],
+    tun: u32,
 ) -> Result<u32, SteeringError> {
     let mut mtu = config.mtu;
-    for own in addresses.iter().filter(|own| config.cluster_addresses.contains(&own.ip)) {
+    // The TUN has an `advertise` address too if that is also a service address.
+    for own in addresses.iter().filter(|own| own.link != tun && config.cluster_addresses.contains(&own.ip)) {
         let headers = if own.ip.is_ipv6() { RELAY_HEADERS_V6 } else { RELAY_HEADERS_V4 };
         mtu = mtu.min(netlink.mtu(own.link).await?.saturating_sub(headers).max(MTU_MIN));
     }

@@ -21,8 +21,8 @@ pub enum SteeringError {
     NotEthernet { device: String, section: &'static str },
     /// The node has no address on the device in the subnet of the service address.
     NoOwnAddress { device: String, service: ServiceAddress },
-    /// The administrator has configured a service address as an address of this node.
-    AddressInstalled { ip: IpAddr, device: String },
+    /// A service address is an address of the host, whose kernel would answer for it in place of pontoon.
+    AddressInstalled { ip: IpAddr, device: String, section: &'static str },
     /// Another host on the link has the service address.
     AddressTaken { ip: IpAddr, device: String, by: [u8; 6] },
     /// The kernel would not forward packets between the clients and the protected network.
@@ -55,11 +55,12 @@ impl SteeringError {
             SteeringError::NoOwnAddress { device, service } => {
                 Some(format!("ip address add <node address>/{} dev {device}", service.prefix))
             }
-            SteeringError::AddressInstalled { ip, device } => {
-                Some(format!("remove {ip} from {device}: pontoon installs it automatically"))
-            }
-            SteeringError::AddressTaken { ip, .. } => {
-                Some(format!("remove {ip} from the other host, or change node.toml"))
+            SteeringError::AddressInstalled { section, .. } => Some(format!(
+                "to serve on the host's own address, set {section}.steering = \"external\"; otherwise set \
+                 {section}.address to an unused address"
+            )),
+            SteeringError::AddressTaken { .. } => {
+                Some("choose a service address in node.toml that no other host uses".into())
             }
             SteeringError::NotForwarding(advice) | SteeringError::Setting(advice) => Some(advice.fix.clone()),
             SteeringError::Filter(_) => Some(
@@ -132,7 +133,7 @@ impl fmt::Display for SteeringError {
                 "this node has no address on {device} in the subnet of {}/{}",
                 service.ip, service.prefix
             ),
-            SteeringError::AddressInstalled { ip, device } => {
+            SteeringError::AddressInstalled { ip, device, .. } => {
                 write!(f, "the service address {ip} is already installed on {device} of this node")
             }
             SteeringError::AddressTaken { ip, device, by } => {

@@ -20,8 +20,9 @@
 //! the node runs, `Reconciler` repairs all of this state.
 //!
 //! The service address is on the TUN rather than the Ethernet device, so that the kernel of a crashed node stops
-//! answering for it. pontoon therefore answers ARP and ND itself. An unsuitable sysctl is reported with the command
-//! that corrects it.
+//! answering for it. pontoon therefore answers ARP and ND itself. In mode `external` the host may have the address on
+//! another device too; only the copy on the TUN is pontoon's. An unsuitable sysctl is reported with the command that
+//! corrects it.
 
 mod check;
 mod error;
@@ -184,7 +185,7 @@ impl Steering {
             false => Some(Filter::open(&shared).map_err(SteeringError::filter)?),
         };
         let routes = RouteManager::new(Netlink::open()?, config.clone());
-        let mtu = check::tun_mtu(&netlink, &config, &addresses).await?;
+        let mtu = check::tun_mtu(&netlink, &config, &addresses, tun.index).await?;
         let installed = Installed { netlink, tun: tun.index, ips: config.service_addresses().collect() };
         if let Err(error) = installed.add_addresses(mtu).await {
             installed.remove().await;

@@ -119,7 +119,7 @@ impl Reconciler {
     /// Brings the TUN up with its MTU and the service addresses, and returns its index.
     async fn repair_tun(&mut self, addresses: &[Address]) -> Result<u32, SteeringError> {
         let tun = check::device(&self.netlink, &self.config.tun, "inside.tun").await?;
-        let limit = check::tun_mtu(&self.netlink, &self.config, addresses).await?;
+        let limit = check::tun_mtu(&self.netlink, &self.config, addresses, tun.index).await?;
         // An administrator may lower the MTU, as long as IPv6 still works.
         let keep =
             self.tun.is_none_or(|known| known == (tun.index, limit)) && (MTU_MIN..=limit).contains(&tun.mtu);

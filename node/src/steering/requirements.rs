@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipsec::spec::PORT_IKE;
 
 use super::sysctl::{self, Impact, Read};
-use super::{Config, MTU_DEFAULT, Mode, Side};
+use super::{Config, MTU_DEFAULT, Mode, Side, SteeringError, check};
+use crate::io::netlink::Netlink;
 
 /// Bit in the capability mask, name, purpose.
 const CAPABILITIES: [(u32, &str, &str); 3] = [
@@ -52,6 +53,29 @@ pub fn sysctls(config: Option<&Config>) -> Vec<Requirement> {
         inside: side(),
     };
     check_sysctls(config.unwrap_or(&any), &sysctl::read)
+}
+
+/// Checks the host's addresses against the service addresses, and returns only what is unmet.
+pub fn addresses(config: &Config) -> Vec<Requirement> {
+    let inspect = async {
+        let (netlink, mut errors) = (Netlink::open()?, Vec::new());
+        // No device has the index 0.
+        let tun = netlink.link(&config.tun).await?.map_or(0, |tun| tun.index);
+        check::devices(&netlink, config, &netlink.addresses().await?, Some(tun), &mut errors).await;
+        Ok::<_, SteeringError>(errors)
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let errors = runtime.map_err(|error| error.to_string());
+    let errors = errors.and_then(|runtime| runtime.block_on(inspect).map_err(|error| error.to_string()));
+    let about_address = |error: SteeringError| {
+        let applies =
+            matches!(error, SteeringError::AddressInstalled { .. } | SteeringError::NoOwnAddress { .. });
+        applies.then(|| unmet(error.to_string(), error.fix().unwrap_or_default(), true))
+    };
+    match errors {
+        Ok(errors) => errors.into_iter().filter_map(about_address).collect(),
+        Err(error) => vec![unmet(format!("cannot check the addresses: {error}"), "ip address", false)],
+    }
 }
 
 /// Checks the version of the running kernel.

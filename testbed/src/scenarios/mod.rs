@@ -10,6 +10,7 @@ mod catch_up;
 mod certificates;
 mod chaos_runs;
 mod checker_self_test;
+mod cloud_vm;
 mod config_enforceable;
 mod config_revokes_access;
 mod connect;
@@ -135,6 +136,7 @@ pub fn all() -> Vec<Scenario> {
         forwarding::LIST,
         firewall::LIST,
         lan_pool::LIST,
+        cloud_vm::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,
