@@ -330,6 +330,8 @@ pub enum Condition {
     Quorum,
     /// This node owns no segments, and the new owners have applied the change.
     Drained,
+    /// This node is ready and not drained, so routers should send to it.
+    Serving,
 }
 
 impl Condition {
@@ -338,6 +340,7 @@ impl Condition {
             Condition::Ready => "ready",
             Condition::Quorum => "quorum",
             Condition::Drained => "drained",
+            Condition::Serving => "serving",
         }
     }
 }

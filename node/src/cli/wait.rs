@@ -1,4 +1,4 @@
-//! `pontoon wait`: returns when the node is ready, has a quorum, or is drained.
+//! `pontoon wait`: returns when the node is ready or serving, has a quorum, or is drained.
 //!
 //! It also waits for the daemon's socket, so a script can call it right after starting the daemon.
 

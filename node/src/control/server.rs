@@ -279,8 +279,9 @@ async fn wait<B: Backend>(
         }
         Err(_) => {
             let user_error = UserError::timed_out(format!("not {} yet", condition.name()));
+            let needs_ready = matches!(condition, api::Condition::Ready | api::Condition::Serving);
             Err(match backend.ready().await {
-                super::Ready::No(reason) if condition == api::Condition::Ready => user_error.why(reason),
+                super::Ready::No(reason) if needs_ready => user_error.why(reason),
                 _ => user_error,
             }
             .hint("pontoon status"))

@@ -85,6 +85,8 @@ pub struct Daemon {
     pub fingerprint_key: Secret,
     filter: FilterHandle,
     steering_up: Arc<AtomicBool>,
+    /// Set when the handover of a stop begins, so that routers remove the node while it still relays.
+    stopping: AtomicBool,
     pub(crate) raft: RaftRuntime,
     /// The mesh socket, until the member takes it at start-up.
     port: Mutex<Option<mesh::MeshPort>>,
@@ -174,6 +176,7 @@ async fn run_daemon(
         fingerprint_key: Secret::from(OsRng.vec(32)),
         filter: filter_handle,
         steering_up: Arc::default(),
+        stopping: AtomicBool::default(),
         raft,
         membership: Mutex::new(None),
         member: MemberWatch::default(),
@@ -236,6 +239,10 @@ impl Daemon {
 
     pub fn steering_up(&self) -> bool {
         self.steering_up.load(Ordering::Relaxed)
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
     }
 
     /// Creates the cluster `name`, unless this node is already a member of it. The flag is true if it was created now.
@@ -460,6 +467,7 @@ impl Daemon {
         if !matches!(ended, Ok(ExitReason::LeftCluster | ExitReason::Restarting)) {
             // Tell systemd early, so that it does not mistake the handover for a hang.
             systemd::notify("STOPPING=1");
+            self.stopping.store(true, Ordering::Relaxed);
         }
         if matches!(ended, Ok(ExitReason::Stopped))
             && let Some(cluster) = self.cluster().filter(Cluster::is_started)

@@ -24,6 +24,7 @@ mod dpd_delete_nat;
 mod drain;
 mod eap_mschapv2;
 mod eap_tls;
+mod ecmp;
 mod external_steering;
 mod failover_download;
 mod failover_many_tunnels;
@@ -137,6 +138,7 @@ pub fn all() -> Vec<Scenario> {
         firewall::LIST,
         lan_pool::LIST,
         cloud_vm::LIST,
+        ecmp::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,

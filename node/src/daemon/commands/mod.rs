@@ -334,6 +334,16 @@ impl Backend for Daemon {
         loop {
             let holds = match condition {
                 api::Condition::Ready => self.ready().await == Ready::Yes,
+                api::Condition::Serving => {
+                    let is_undrained = self.cluster().is_some_and(|cluster| {
+                        cluster
+                            .state()
+                            .members()
+                            .get(cluster.node())
+                            .is_some_and(|me| me.draining == Draining::No)
+                    });
+                    is_undrained && self.ready().await == Ready::Yes
+                }
                 api::Condition::Quorum => match self.overview(StatsRequest::default()).await {
                     Ok(overview) => overview.leader().is_some(),
                     Err(_) => false,
@@ -355,6 +365,9 @@ impl Backend for Daemon {
 
     async fn ready(&self) -> Ready {
         let Some(cluster) = self.cluster() else { return Ready::No("not a member of a cluster".into()) };
+        if self.is_stopping() {
+            return Ready::No("the node is stopping".into());
+        }
         let (state, raft) = (cluster.state(), cluster.status());
         if raft.leader.is_none() {
             return Ready::No("no leader is known".into());
