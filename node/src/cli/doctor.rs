@@ -18,6 +18,7 @@ use crate::config::NodeConfig;
 use crate::daemon::steering_config;
 use crate::error::{Exit, StartError, UserError};
 use crate::output::Rows;
+use crate::steering::nat;
 use crate::steering::requirements::{self, Requirement};
 
 const DEFAULT_CONFIG: &str = "/etc/pontoon/node.toml";
@@ -89,6 +90,7 @@ pub fn execute(args: &DoctorArgs, context: &Context) -> Result<Exit, UserError> 
     let steering = config.as_ref().and_then(steering_config);
     checks.extend(steering.iter().flat_map(requirements::addresses).map(|it| required("addresses", it)));
     checks.extend(requirements::sysctls(steering.as_ref()).into_iter().map(|it| required("sysctl", it)));
+    checks.push(required("nat", nat::check()));
     checks.push(required("kernel", requirements::kernel(steering.as_ref())));
     report(checks, args, context)
 }

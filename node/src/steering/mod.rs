@@ -30,6 +30,7 @@ mod filter;
 pub mod filter_handle;
 pub mod forward;
 mod guard;
+pub mod nat;
 mod neighbour;
 mod proxy;
 mod ranges;

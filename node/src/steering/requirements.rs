@@ -2,7 +2,7 @@
 //! checks, and the daemon runs the same ones.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipsec::spec::PORT_IKE;
 
@@ -85,7 +85,7 @@ pub fn kernel(config: Option<&Config>) -> Requirement {
     check_kernel(fs::read_to_string("/proc/sys/kernel/osrelease").ok().as_deref(), shared_mac)
 }
 
-fn unmet(text: impl Into<String>, fix: impl Into<String>, fatal: bool) -> Requirement {
+pub(super) fn unmet(text: impl Into<String>, fix: impl Into<String>, fatal: bool) -> Requirement {
     Requirement::Unmet { text: text.into(), fix: fix.into(), fatal }
 }
 
@@ -113,18 +113,15 @@ fn check_capabilities(status: &str, unprivileged_from: Option<u32>) -> Vec<Requi
     CAPABILITIES.map(check).to_vec()
 }
 
-/// The pools are not known here. IPv4 is taken as needed; IPv6 is only recommended unless `config` has such an address.
+/// The pools are not known here. IPv4 is taken as needed, and IPv6 only if `config` has such an address: `config apply`
+/// refuses an IPv6 pool that a node cannot forward.
 fn check_sysctls(config: &Config, read: Read<'_>) -> Vec<Requirement> {
-    let (v4, v6) = (IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED));
-    let needed: Vec<String> = sysctl::required(config, [v4]).iter().map(|setting| setting.key()).collect();
     let check = |setting: &sysctl::Sysctl| match setting.advice(read) {
         None => Requirement::Met { text: format!("{} is suitable", setting.key()) },
-        Some(advice) => {
-            let fatal = setting.impact != Impact::Cluster && needed.contains(&advice.key);
-            unmet(advice.to_string(), advice.fix, fatal)
-        }
+        Some(advice) => unmet(advice.to_string(), advice.fix, setting.impact != Impact::Cluster),
     };
-    let mut checks: Vec<Requirement> = sysctl::required(config, [v4, v6]).iter().map(check).collect();
+    let mut checks: Vec<Requirement> =
+        sysctl::required(config, [IpAddr::from(Ipv4Addr::UNSPECIFIED)]).iter().map(check).collect();
     checks.dedup();
     checks
 }
@@ -156,6 +153,7 @@ fn check_kernel(release: Option<&str>, shared_mac: bool) -> Requirement {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::steering::ServiceAddress;
 
     /// `o` for met, `w` for a warning, `F` for fatal.
     fn states(checks: &[Requirement]) -> String {
@@ -199,10 +197,13 @@ mod tests {
                 inside: side(),
             }
         };
-        // IPv4 forwarding twice, IPv6 forwarding, disable_ipv6, (drop_unicast twice,) arp_ignore, arp_announce, rp_filter.
-        assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(0))), "FFwowwo");
-        assert_eq!(states(&check_sysctls(&config(Mode::SharedMac), &|_| Some(0))), "FFwoooFFo");
-        assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(1))), "ooowoww");
+        // IPv4 forwarding twice, (IPv6 forwarding, disable_ipv6,) (drop_unicast twice,) arp_ignore, arp_announce, rp_filter.
+        assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(0))), "FFwwo");
+        assert_eq!(states(&check_sysctls(&config(Mode::SharedMac), &|_| Some(0))), "FFooFFo");
+        assert_eq!(states(&check_sysctls(&config(Mode::Announce), &|_| Some(1))), "oooww");
+        let mut with_ipv6 = config(Mode::Announce);
+        with_ipv6.inside.addresses.push(ServiceAddress { ip: "2001:db8::1".parse().unwrap(), prefix: 64 });
+        assert_eq!(states(&check_sysctls(&with_ipv6, &|_| Some(0))), "FFFowwo");
     }
 
     #[test]

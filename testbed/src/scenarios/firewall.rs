@@ -121,7 +121,7 @@ fn check_new_flows(bridge: &ClusterFixture, steering: &str, rules: &str) -> Resu
     Ok(())
 }
 
-fn check_responds(connection: &mut TcpStream) -> Result {
+pub(super) fn check_responds(connection: &mut TcpStream) -> Result {
     connection.set_read_timeout(Some(TIMEOUT))?;
     connection.write_all(b"GET /bytes/100/1 HTTP/1.1\r\n\r\n")?;
     let mut response = [0; 5];

@@ -31,6 +31,7 @@ mod failover_many_tunnels;
 mod failover_replay;
 mod firewall;
 mod forwarding;
+mod full_tunnel;
 mod health;
 mod host_guard;
 mod host_reconcile;
@@ -139,6 +140,7 @@ pub fn all() -> Vec<Scenario> {
         lan_pool::LIST,
         cloud_vm::LIST,
         ecmp::LIST,
+        full_tunnel::LIST,
         join_refusals::LIST,
         membership::LIST,
         rolling_upgrade::LIST,

@@ -206,8 +206,8 @@ const REGISTER: u32 = libc::NFT_REG_1 as u32;
 const REGISTER_VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
 
 // Constants from linux/netfilter/nf_tables.h that the libc crate lacks.
-const EXPR_NAME: u16 = 1;
-const EXPR_DATA: u16 = 2;
+pub(super) const EXPR_NAME: u16 = 1;
+pub(super) const EXPR_DATA: u16 = 2;
 const DATA_VERDICT: u16 = 2;
 const VERDICT_CODE: u16 = 1;
 const VERDICT_CHAIN: u16 = 2;

@@ -5,10 +5,11 @@ use std::io::{self, Read};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
+use super::expression::{EXPR_DATA, EXPR_NAME};
 use super::{
     CHAIN_NAME, CHAIN_TABLE, Change, DATA_VALUE, ELEM_FLAGS, ELEM_INTERVAL_END, ELEM_KEY, Element,
     HEADER_LEN, LIST_ELEM, LIST_ELEMENTS, LIST_SET, LIST_TABLE, OBJ_DATA, OBJ_NAME, OBJ_TABLE, OBJ_TYPE,
-    OBJECT_COUNTER, RULE_TABLE, TABLE_NAME, Table, word,
+    OBJECT_COUNTER, RULE_CHAIN, RULE_EXPRESSIONS, RULE_TABLE, TABLE_NAME, Table, word,
 };
 
 const DUMP: u16 = libc::NLM_F_DUMP as u16;
@@ -22,6 +23,8 @@ const DATAGRAM_LEN_MAX: usize = 64 * 1_024;
 
 const COUNTER_BYTES: u16 = 1;
 const COUNTER_PACKETS: u16 = 2;
+const NAT_TYPE: u16 = 1;
+const TARGET_NAME: u16 = 1;
 
 /// The value of a named counter. An aggregate of the receive offload counts as one packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -100,6 +103,20 @@ impl Table {
         Ok(Count { packets: read(COUNTER_PACKETS)?, bytes: read(COUNTER_BYTES)? })
     }
 
+    /// Returns the chains of all tables that have a source NAT rule, each as `table T chain C`.
+    pub fn source_nat_chains() -> io::Result<Vec<String>> {
+        let mut all = Table::connect("", libc::NFPROTO_UNSPEC, false)?;
+        let rules = all.query(all.message(libc::NFT_MSG_GETRULE, DUMP, |_| {}))?;
+        let translates = |rule: &&Vec<u8>| {
+            attributes(rule, RULE_EXPRESSIONS).flat_map(|list| attributes(list, LIST_ELEM)).any(is_source_nat)
+        };
+        let place =
+            |rule: &Vec<u8>| format!("table {} chain {}", text(rule, RULE_TABLE), text(rule, RULE_CHAIN));
+        let mut chains: Vec<String> = rules.iter().filter(translates).map(place).collect();
+        chains.dedup();
+        Ok(chains)
+    }
+
     fn delete_table(&self) -> Vec<u8> {
         self.message(libc::NFT_MSG_DELTABLE, 0, |body| body.text(TABLE_NAME, &self.name))
     }
@@ -124,6 +141,23 @@ impl Table {
             }
         }
     }
+}
+
+fn is_source_nat(expression: &[u8]) -> bool {
+    let data = attributes(expression, EXPR_DATA).next().unwrap_or_default();
+    match text(expression, EXPR_NAME).as_str() {
+        "masq" => true,
+        "nat" => attributes(data, NAT_TYPE).any(|kind| kind == libc::NFT_NAT_SNAT.to_be_bytes()),
+        // An extension of iptables-nft.
+        "target" => ["MASQUERADE", "SNAT"].contains(&text(data, TARGET_NAME).as_str()),
+        _ => false,
+    }
+}
+
+/// Returns the first attribute of type `wanted` as a string, or an empty one.
+fn text(parent: &[u8], wanted: u16) -> String {
+    let value = attributes(parent, wanted).next().unwrap_or_default();
+    String::from_utf8_lossy(value).trim_end_matches('\0').to_owned()
 }
 
 fn read_element(element: &[u8]) -> Option<Element> {
