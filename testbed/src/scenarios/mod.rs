@@ -13,6 +13,7 @@ mod checker_self_test;
 mod cloud_vm;
 mod config_enforceable;
 mod config_revokes_access;
+mod config_size;
 mod connect;
 mod crash_per_exchange;
 mod crash_restart;
@@ -148,6 +149,7 @@ pub fn all() -> Vec<Scenario> {
         host_reconcile::LIST,
         host_requirements::LIST,
         config_enforceable::LIST,
+        config_size::LIST,
         config_revokes_access::LIST,
         restore_node::LIST,
         restore_cluster::LIST,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use raft::state::LATEST_VERSION;
 
 use super::Scenario;
+use super::config_enforceable::run_on_file;
 use super::membership::{cluster_with_tunnels, run_under_load, wait_all_alive};
 use super::steps::{edges, expect_exit, restart_and_rebalance};
 use crate::ensure;
@@ -87,10 +88,17 @@ fn upgrade_from_release(env: &TestEnv) -> Result {
             replace_build(cluster, probes, edge, Build::Current)?;
         }
         expect_exit(cluster.node(first), &["upgrade"], 1, "edge-2 runs")?;
+        // The released node must be able to compile every revision.
+        let new_key =
+            Gateway::default().toml().replacen("version = 1", "version = 1\nselection = \"best\"", 1);
+        let refused = run_on_file(cluster.node(first), &["config", "apply"], &new_key)?;
+        ensure!(refused.code == Some(2) && refused.stderr.contains("pontoon upgrade"), "{refused:?}");
+        cluster.node(first).apply(&Gateway::default().toml())?;
         replace_build(cluster, probes, second, Build::Current)?;
         ensure!(version(cluster)? == 1, "the new version was activated without `upgrade`");
         cluster.node(second).cli_ok(&["upgrade"])?;
         ensure!(version(cluster)? == CURRENT, "the new version is not active");
+        cluster.node(third).apply(&new_key)?;
         // The node reads a log that both releases wrote.
         replace_build(cluster, probes, first, Build::Current)
     })

@@ -1,0 +1,90 @@
+//! A configuration with 100,000 users and 10,000 connections is checked, applied and restored under traffic.
+
+use std::fmt::Write as _;
+use std::time::{Duration, Instant};
+
+use super::Scenario;
+use crate::ensure;
+use crate::fixtures::cluster::ClusterFixture;
+use crate::fixtures::single_node::Gateway;
+use crate::net::world::cluster::{ClusterSpec, Edge};
+use crate::net::world::pontoon::PSK;
+use crate::net::world::probe::{EchoProbe, ProbeCounts};
+use crate::net::world::{NET, TestEnv, eventually};
+use crate::support::outcome::{Context, Result};
+
+pub(super) const LIST: &[Scenario] = &[Scenario {
+    name: "x8-large-configuration",
+    description: "100,000 users and 10,000 connections are applied under traffic: no loss, no handover",
+    run: large,
+}];
+
+const USERS: usize = 100_000;
+const CONNECTIONS: usize = 10_000;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn large(env: &TestEnv) -> Result {
+    let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
+    let file = fixture.cluster.path("large.toml");
+    std::fs::write(&file, large_toml()).context("large.toml")?;
+    std::fs::write(file.with_file_name("clients.psk"), PSK).context("clients.psk")?;
+    let file = file.to_string_lossy();
+    let (cluster, third) = (&fixture.cluster, Edge::named("edge-3")?);
+    let timed = |command: &[&str]| -> Result<(f64, String)> {
+        let started = Instant::now();
+        let output = cluster.node(third).cli_ok(command)?;
+        Ok((started.elapsed().as_secs_f64(), output))
+    };
+    let (check_s, _) = timed(&["check", &file])?;
+
+    cluster.wait_no_moves()?;
+    let epochs = || -> Result<u64> { Ok(cluster.placement()?.iter().map(|place| place.epoch).sum()) };
+    let (before, overflowed) = (epochs()?, cluster.overflowed()?);
+    let probes = [EchoProbe::start(&cluster.client, fixture.inner()?, Duration::from_millis(5))?];
+    probes[0].wait_for(Instant::now(), 20, TIMEOUT)?;
+    let started = Instant::now();
+    let (apply_s, output) = timed(&["config", "apply", &file])?;
+    probes[0].wait_for(Instant::now(), 20, TIMEOUT)?;
+    let (silence_ms, counted) = (probes[0].longest_silence(started).as_millis(), ProbeCounts::all(&probes));
+    drop(probes);
+    env.note(format_args!("check {check_s:.1} s, apply {apply_s:.1} s, longest silence {silence_ms} ms"));
+    ensure!(output.lines().count() < 200, "apply printed {} lines", output.lines().count());
+    ensure!(epochs()? == before, "segments changed their owner during the apply");
+    cluster.check_lossless(counted, cluster.overflowed()? - overflowed)?;
+
+    // A restarted node reads the revision from its disk.
+    fixture.cluster.kill(third)?;
+    fixture.cluster.restart(third)?;
+    fixture.cluster.wait_ready()?;
+    let last = network(CONNECTIONS - 1);
+    eventually(TIMEOUT, || {
+        let routes = fixture.cluster.machine(third).ip(&format!("route show {last}"))?;
+        ensure!(routes.contains("dev pontoon"), "{last} is not routed into the TUN: {routes}");
+        Ok(())
+    })?;
+    fixture.cluster.node(third).cli_ok(&["config", "rollback", "1"])?;
+    fixture.ping()
+}
+
+/// Returns the network of site `n`. The networks are not adjacent, so none can be merged.
+fn network(n: usize) -> String {
+    format!("172.{}.{}.{}/27", 16 + n / 1024, n / 4 % 256, n % 4 * 64)
+}
+
+fn large_toml() -> String {
+    let mut toml = Gateway::default().toml();
+    for n in 0..USERS {
+        let _ = write!(toml, "\n[secrets.user{n}]\nids = [\"user{n}@example.org\"]\neap = \"{n:020}\"\n");
+    }
+    for n in 0..CONNECTIONS {
+        let _ = write!(
+            toml,
+            "\n[connections.site{n}]\nlocal = {{ id = \"gw\", auth = \"psk\" }}\n\
+             remote = {{ id = \"site{n}.example.org\", auth = \"psk\" }}\n\
+             [connections.site{n}.children.net]\nlocal_ts = [\"{NET}\"]\nremote_ts = [\"{}\"]\n\
+             [secrets.site{n}]\nids = [\"site{n}.example.org\"]\npsk = \"{n:032}\"\n",
+            network(n)
+        );
+    }
+    toml
+}
