@@ -3,10 +3,11 @@
 //! The engine never waits for DNS. A [`PeerName`] holds the result of its last lookup and the requests for the next
 //! one. The node serves these requests in the background.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::prefix_of;
+use super::{Gateway, prefix_of};
 
 /// The rank of a connection without `remote.address`, and of a range that is not a network.
 const RANK_ANY: u8 = 1;
@@ -41,6 +42,22 @@ struct Resolution {
     answered: u64,
     /// A peer's address was compared with `addresses` since the last lookup began.
     consulted: bool,
+}
+
+impl Gateway {
+    /// Returns the DNS names of all connections.
+    pub fn peer_names(&self) -> impl Iterator<Item = &PeerName> {
+        self.connections.iter().flat_map(|connection| connection.remote_address.names())
+    }
+
+    /// Gives each name the addresses that it has in an earlier revision, until its first lookup ends.
+    pub fn inherit_addresses(&self, earlier: &Gateway) {
+        let known: HashMap<_, _> =
+            earlier.peer_names().map(|name| (name.as_str(), name.addresses())).collect();
+        for name in self.peer_names() {
+            name.state().addresses = known.get(name.as_str()).cloned().unwrap_or_default();
+        }
+    }
 }
 
 impl RemoteAddress {
@@ -174,12 +191,6 @@ impl PeerName {
     pub fn finish_lookup(&self, ticket: u64, addresses: Vec<IpAddr>) {
         let mut state = self.state();
         (state.answered, state.addresses) = (ticket, addresses);
-    }
-
-    /// Uses the addresses of the same name in an earlier revision until the first lookup ends.
-    pub fn inherit(&self, earlier: &PeerName) {
-        let addresses = earlier.addresses();
-        self.state().addresses = addresses;
     }
 
     fn state(&self) -> MutexGuard<'_, Resolution> {

@@ -125,6 +125,45 @@ impl Sites {
     }
 }
 
+#[test]
+fn name_is_resolved_for_each_attempt_and_addresses_take_turns() {
+    let name = PeerName::new("paris.example");
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+        let spare = PeerAddress::Host(PARIS.parse().unwrap());
+        lyon.connections[0].remote_address = RemoteAddress(vec![PeerAddress::Name(name.clone()), spare]);
+    });
+    sites.cut = true;
+    for (attempt, (resolved, expected)) in
+        [("203.0.113.1", "203.0.113.1"), ("203.0.113.2", PARIS), ("203.0.113.3", "203.0.113.3")]
+            .iter()
+            .enumerate()
+    {
+        for _ in 0..1_000 {
+            sites.pass(500);
+            if name.is_pending() {
+                break;
+            }
+        }
+        assert_eq!(sites.failures().len(), attempt);
+        assert!(sites.lyon.sleep(500).is_empty(), "the attempt waits for the lookup");
+        name.finish_lookup(
+            name.begin_lookup(),
+            vec!["2001:db8::1".parse().unwrap(), resolved.parse().unwrap()],
+        );
+        assert_eq!(sites.lyon.sleep(500)[0].local.ip().to_string(), *expected);
+    }
+}
+
+#[test]
+fn attempt_fails_if_lookup_never_ends() {
+    let mut sites = Sites::with(Start::Always, Start::None, |lyon, _| {
+        lyon.connections[0].remote_address =
+            RemoteAddress(vec![PeerAddress::Name(PeerName::new("paris.example"))]);
+    });
+    sites.pass_in_steps(limits::LOOKUP_WAIT_MS + 1_000);
+    assert_eq!(sites.failures(), [("remote.address cannot be resolved", None)]);
+}
+
 //= test IK-42
 //= test CL-45
 #[test]

@@ -399,6 +399,7 @@ impl Daemon {
         for address in self.config.outside_addresses() {
             actor::spawn_critical("pmtu", stop(), pmtu::watch(member(), worker(), address.ip));
         }
+        actor::spawn_critical("resolver", stop(), tasks::resolver::run(gateway()));
         actor::spawn_critical(
             "configuration",
             stop(),

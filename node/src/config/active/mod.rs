@@ -144,6 +144,7 @@ impl CurrentGateway {
             if let Some(enforceable) = enforceable {
                 // Load the CRLs before any peer is authenticated under this revision.
                 self.0.crl_cache.fill(&enforceable);
+                enforceable.inherit_addresses(&gateway);
                 gateway = Arc::new(enforceable);
                 break;
             }

@@ -9,6 +9,7 @@ pub mod health;
 pub mod host;
 pub mod pmtu;
 pub mod proxy;
+pub mod resolver;
 pub mod stats;
 pub mod steering;
 pub mod time_sync;
