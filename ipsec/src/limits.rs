@@ -93,6 +93,9 @@ pub const START_TRIES: u32 = 4;
 /// The interval for checking whether a locally initiated connection is up.
 pub const START_POLL_INTERVAL_MS: u64 = 1_000;
 
+/// The interval between NAT keepalives: the default of RFC 3948, 4.
+pub const KEEPALIVE_INTERVAL_MS: u64 = 20_000;
+
 /// How long an attempt waits for the lookups of its names. It then uses the addresses that are known.
 pub const LOOKUP_WAIT_MS: u64 = 15_000;
 

@@ -22,7 +22,7 @@
 //! | negotiation | `negotiate`, `ke_retry`, `nat` |
 //! | keys and authentication | `keys`, `authentication`, `ppk` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
-//! | locally triggered actions | `timeout`, `terminate`, `unadmitted` |
+//! | locally triggered actions | `timeout`, `keepalive`, `terminate`, `unadmitted` |
 //! | reporting | `event` |
 
 pub mod keys;
@@ -38,6 +38,7 @@ mod handover;
 mod informational;
 mod initiator;
 mod ke_retry;
+mod keepalive;
 mod message_id_sync;
 mod mobike;
 pub(crate) mod nat;
@@ -74,6 +75,7 @@ use crate::{limits, wire};
 
 use fragments::Fragments;
 use initiator::Starts;
+use keepalive::Keepalives;
 use recovery::Recovery;
 use responder::half_open::{HalfOpenTable, VerifiedAuth};
 use sa::Sa;
@@ -153,6 +155,8 @@ pub enum Action {
         events: Vec<Event>,
     },
     Commit(Decision),
+    /// A NAT keepalive is due on each of these paths.
+    Keepalive(Vec<Path>),
     /// A query for a RADIUS server. The caller must report every outcome to `Endpoint::radius_response`.
     QueryRadius(Box<RadiusQuery>),
 }
@@ -199,6 +203,7 @@ pub struct Endpoint {
     fragments: Fragments,
     unadmitted: Unadmitted,
     recovery: Recovery,
+    keepalives: Keepalives,
     /// (second, replies sent in it): the rate limit for unprotected notifies.
     stray_replies: (u64, u32),
 }
@@ -215,6 +220,7 @@ impl Endpoint {
             fragments: Fragments::default(),
             unadmitted: Unadmitted::default(),
             recovery: Recovery::default(),
+            keepalives: Keepalives::default(),
             stray_replies: (0, 0),
         };
         for record in ctx.view.records() {
@@ -287,6 +293,7 @@ impl Endpoint {
                     sa.refresh(&record, ctx);
                     self.unadmitted.review(&record, ctx);
                     self.recovery.track(&record, ctx);
+                    self.keepalives.track(&record, ctx.now);
                 }
                 None => self.load_sa(&record, ctx),
             },
@@ -335,7 +342,7 @@ impl Endpoint {
         self.half_open.expire(ctx.now);
         self.fragments.expire(ctx.now);
         let action = self.poll_starts(ctx).or_else(|| self.delete_unadmitted(ctx));
-        if let Some(action) = action.or_else(|| self.recover(ctx)) {
+        if let Some(action) = action.or_else(|| self.recover(ctx)).or_else(|| self.keepalives.poll(ctx)) {
             return Some(action);
         }
         self.sas.due(ctx.now).into_iter().find_map(|spi| self.sa_timeout(spi, ctx))
@@ -350,6 +357,7 @@ impl Endpoint {
             self.starts.next(),
             self.unadmitted.next(),
             self.next_recovery(),
+            self.keepalives.next(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -425,6 +433,7 @@ impl Endpoint {
                 self.sas.insert(record.spi, sa);
                 self.unadmitted.review(record, ctx);
                 self.recovery.track(record, ctx);
+                self.keepalives.track(record, ctx.now);
             }
             None => debug_assert!(false, "a record carries keys of its suite's lengths"),
         }

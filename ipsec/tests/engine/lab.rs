@@ -39,6 +39,8 @@ pub struct Lab {
     pub rng: SeededRng,
     pub events: Vec<Event>,
     pub drops: Vec<DropReason>,
+    /// The destinations of the NAT keepalives sent.
+    pub keepalives: Vec<SocketAddr>,
     /// Decisions that are not committed yet, when `hold` is set.
     pub held: Vec<Decision>,
     /// Unanswered RADIUS queries.
@@ -208,6 +210,7 @@ impl Lab {
             rng: SeededRng::new(seed),
             events: Vec::new(),
             drops: Vec::new(),
+            keepalives: Vec::new(),
             held: Vec::new(),
             radius_queries: Vec::new(),
             hold: false,
@@ -280,6 +283,10 @@ impl Lab {
                 Vec::new()
             }
             Action::Wait => Vec::new(),
+            Action::Keepalive(paths) => {
+                self.keepalives.extend(paths.iter().map(|path| path.peer));
+                Vec::new()
+            }
             Action::QueryRadius(query) => {
                 self.radius_queries.push(*query);
                 Vec::new()

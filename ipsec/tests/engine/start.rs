@@ -164,6 +164,23 @@ fn attempt_fails_if_lookup_never_ends() {
     assert_eq!(sites.failures(), [("remote.address cannot be resolved", None)]);
 }
 
+#[test]
+fn only_side_behind_nat_sends_keepalives_while_sa_exists() {
+    let mut sites = Sites::new(Start::None, Start::None);
+    sites.nat = true;
+    sites.paris.gateway.connections[0].remote_address = RemoteAddress::default();
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, StartTrigger::Administrator, ctx)));
+    sites.pass_in_steps(2 * limits::KEEPALIVE_INTERVAL_MS + 2_000);
+    assert_eq!(sites.lyon.keepalives, [SocketAddr::new(PARIS.parse().unwrap(), 4500); 3]);
+    sites.lyon.take_over();
+    sites.pass(1_000);
+    assert_eq!(sites.lyon.keepalives.len(), 4, "a new owner does not wait for the interval");
+    let spi = sites.lyon.only().spi;
+    assert!(sites.lyon.engine(|endpoint, ctx| endpoint.command(SaCommand::Terminate(spi), ctx)));
+    sites.pass_in_steps(2 * limits::KEEPALIVE_INTERVAL_MS);
+    assert_eq!((sites.lyon.keepalives.len(), sites.paris.keepalives.len()), (4, 0));
+}
+
 //= test IK-42
 //= test CL-45
 #[test]

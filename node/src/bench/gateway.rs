@@ -130,7 +130,7 @@ impl Gateway {
             let request = request.reversed();
             match self.env.with_context(|ctx| self.endpoint.handle(&request, ctx)) {
                 // More fragments of the message follow.
-                Action::Wait => {}
+                Action::Wait | Action::Keepalive(_) => {}
                 Action::Send { datagrams, .. } => replies.extend(datagrams),
                 Action::Commit(decision) => {
                     let spi = decision.change.spi;

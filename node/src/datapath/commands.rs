@@ -66,6 +66,10 @@ impl<C: Clock> WorkerCore<C> {
                 datagrams.iter().for_each(|datagram| self.send_ike(datagram));
                 Ok(())
             }
+            WorkerCommand::Keepalive(paths) => {
+                paths.iter().for_each(|path| self.send_keepalive(path));
+                Ok(())
+            }
             WorkerCommand::Link(link) => {
                 self.relay.set_link(link);
                 Ok(())

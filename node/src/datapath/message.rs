@@ -42,6 +42,8 @@ pub enum WorkerCommand {
     PathMtu { ike: Spi, octets: usize },
     /// Send IKE messages, after the preceding commands have taken effect.
     Send(Vec<Datagram>),
+    /// Send a NAT keepalive on each path.
+    Keepalive(Vec<Path>),
     /// Set the link for relaying to other nodes.
     Link(Box<dyn RelayLink>),
     /// Update the owners of these segments; `None` means unowned.

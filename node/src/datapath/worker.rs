@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ipsec::datagram::Datagram;
 use ipsec::esp::{Arrival, DropReason, Event, Flow, Table};
+use ipsec::record::Path;
 use ipsec::types::{ChildSpi, Millis, Segment};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
@@ -439,6 +440,17 @@ impl<C: Clock> WorkerCore<C> {
         slot[marker.len()..].copy_from_slice(&datagram.octets);
         port.batch.commit(Route { peer: datagram.peer, tos: IKE_TOS }, len);
         self.stats.ike_out += 1;
+    }
+
+    pub(super) fn send_keepalive(&mut self, path: &Path) {
+        let Some(index) = ports::for_esp(&self.ports, path) else {
+            return self.stats.drops.count(DropReason::NoSocket);
+        };
+        let keepalive = [ipsec::spec::NAT_KEEPALIVE];
+        if self.ports[index].batch.slot(keepalive.len()).is_none() {
+            self.flush_port(index);
+        }
+        self.ports[index].batch.push(Route { peer: path.peer, tos: 0 }, &keepalive);
     }
 
     /// Sends the pending batch of every port.

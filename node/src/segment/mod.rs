@@ -380,6 +380,7 @@ impl SegmentActor {
                 ike_events::report_all(&self.context.observe, events, 0);
             }
             Action::Commit(decision) => self.commit(decision),
+            Action::Keepalive(paths) => self.send_to_worker(vec![WorkerCommand::Keepalive(paths)]).await,
             Action::QueryRadius(query) => self.query_radius(*query),
         }
     }

@@ -1,0 +1,54 @@
+//! NAT keepalives (RFC 3948, 4): while the gateway is behind a NAT, they keep the mapping of each IKE SA open.
+//!
+//! Only such SAs are scheduled. A new owner does not know when the last keepalive was sent, so it sends one at once.
+
+use std::collections::BTreeSet;
+
+use crate::limits::KEEPALIVE_INTERVAL_MS;
+use crate::record::{IkeRecord, Phase};
+use crate::types::{Millis, Spi};
+
+use super::{Action, Context};
+
+/// Deadlines are multiples of this, so that the keepalives of a segment are sent in batches.
+const TICK_MS: u64 = 1_000;
+
+#[derive(Default)]
+pub(super) struct Keepalives {
+    deadlines: BTreeSet<(Millis, Spi)>,
+    scheduled: BTreeSet<Spi>,
+}
+
+impl Keepalives {
+    /// Schedules the first keepalive of a new or changed IKE SA, if it needs any.
+    pub fn track(&mut self, record: &IkeRecord, now: Millis) {
+        if needs_keepalives(record) && self.scheduled.insert(record.spi) {
+            self.deadlines.insert((Millis((now.0 + 1).next_multiple_of(TICK_MS)), record.spi));
+        }
+    }
+
+    pub fn next(&self) -> Option<Millis> {
+        self.deadlines.first().map(|&(at, _)| at)
+    }
+
+    /// Returns the keepalives that are due, and forgets the SAs that no longer need them.
+    //= ES-29
+    pub fn poll(&mut self, ctx: &Context<'_>) -> Option<Action> {
+        let again = Millis(ctx.now.0 - ctx.now.0 % TICK_MS + KEEPALIVE_INTERVAL_MS);
+        let mut paths = Vec::new();
+        while let Some(&(at, spi)) = self.deadlines.first().filter(|(at, _)| *at <= ctx.now) {
+            self.deadlines.remove(&(at, spi));
+            if let Some(record) = ctx.view.record(spi).filter(|record| needs_keepalives(record)) {
+                self.deadlines.insert((again, spi));
+                paths.push(record.path);
+            } else {
+                self.scheduled.remove(&spi);
+            }
+        }
+        (!paths.is_empty()).then_some(Action::Keepalive(paths))
+    }
+}
+
+fn needs_keepalives(record: &IkeRecord) -> bool {
+    record.phase == Phase::Established && record.path.we_behind_nat && record.path.encapsulates()
+}
