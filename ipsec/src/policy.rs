@@ -6,12 +6,14 @@ mod additional;
 mod identity;
 mod ppk;
 mod remote_address;
+mod sizing;
 pub mod suites;
 
 pub use additional::AdditionalKe;
 pub use identity::{IdKind, IdPattern, Identity};
 pub use ppk::Ppk;
 pub use remote_address::{PeerAddress, PeerName, RemoteAddress};
+pub use sizing::Sizing;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -72,6 +74,7 @@ pub struct Connection {
     pub ike: Vec<IkeProposal>,
     pub pool: Option<String>,
     pub unique: Unique,
+    pub sizing: Sizing,
     /// Idle time before a liveness check (DPD); 0 disables it.
     pub dpd_ms: u64,
     /// Age at which we rekey the IKE SA; 0 disables it.

@@ -402,7 +402,7 @@ fn esp_is_accepted_with_and_without_udp() {
         child,
         path: record.path,
         rekey_octets: 0,
-        path_mtu: 1500,
+        sizing: Default::default(),
         replay: Replay::Fresh,
         stats: std::sync::Arc::new(ChildStats::default()),
     };

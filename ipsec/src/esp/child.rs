@@ -13,7 +13,7 @@ use crypto::cipher::{OpenKey, Protection, SealKey};
 use super::block::SeqAllocator;
 use super::claim::Claim;
 use super::lifetime::{Age, Limits};
-use super::pmtu::Outer;
+use super::pmtu::{IPV4_MTU_MIN, Outer, PATH_MTU_MAX, REPORT_LIFETIME_MS};
 use super::replay::{Window, WindowState};
 use super::selectors::Selectors;
 use super::table::{Event, Install, Replay, TableError, raise};
@@ -78,6 +78,10 @@ pub struct Child {
     pub(super) octets_in: u64,
     pub(super) octets_out: u64,
     pub(super) inner_mtu: usize,
+    /// The path MTU that was reported for `path`, and when it expires.
+    pub(super) reported_mtu: Option<(usize, Millis)>,
+    /// Whether the path MTU is configured or reported, so that TCP is told to fit `inner_mtu`.
+    pub(super) clamps_mss: bool,
     pub(super) stats: Arc<ChildStats>,
     /// The original installation: the record's path, the keys for the next epoch, and the selectors for removal.
     pub(super) installed: Install,
@@ -142,6 +146,8 @@ impl Child {
             octets_in: install.stats.octets_in.load(Relaxed),
             octets_out: install.stats.octets_out.load(Relaxed),
             inner_mtu: 0,
+            reported_mtu: None,
+            clamps_mss: false,
             stats: install.stats.clone(),
             order,
             installed: install,
@@ -199,6 +205,35 @@ impl Child {
         self.inner_mtu
     }
 
+    /// Returns whether the outer header inherits DF from the inner packet.
+    pub fn copies_df(&self) -> bool {
+        self.installed.sizing.copy_df
+    }
+
+    /// Applies a report of the path MTU. It is unauthenticated, so it can only lower the MTU, and it expires.
+    //= ES-24
+    pub(super) fn lower_path_mtu(&mut self, mtu: usize, now: Millis) {
+        self.age_path_mtu(now);
+        let mtu = mtu.max(IPV4_MTU_MIN);
+        if mtu < self.path_mtu() {
+            self.reported_mtu = Some((mtu, now.after(REPORT_LIFETIME_MS)));
+            self.set_path(self.path);
+        }
+    }
+
+    /// Forgets a report that has expired.
+    //= ES-24
+    pub(super) fn age_path_mtu(&mut self, now: Millis) {
+        if self.reported_mtu.take_if(|(_, until)| *until <= now).is_some() {
+            self.set_path(self.path);
+        }
+    }
+
+    fn path_mtu(&self) -> usize {
+        let configured = self.installed.sizing.mtu.unwrap_or(PATH_MTU_MAX);
+        self.reported_mtu.map_or(configured, |(reported, _)| reported.min(configured))
+    }
+
     /// Publishes the window's edge after it has advanced. The list keeps its capacity, so this allocates only when more
     /// Child SAs are active than ever before.
     pub(super) fn publish_edge(&self, advanced: &mut AdvancedEdges) {
@@ -224,9 +259,11 @@ impl Child {
     }
 
     pub(super) fn set_path(&mut self, path: Path) {
+        self.reported_mtu.take_if(|_| path.peer.ip() != self.path.peer.ip());
         self.path = path;
         let outer = Outer { ipv6: path.peer.is_ipv6(), udp: path.encapsulates() };
-        self.inner_mtu = outer.inner_mtu(self.protection(), self.installed.path_mtu);
+        self.inner_mtu = outer.inner_mtu(self.protection(), self.path_mtu());
+        self.clamps_mss = self.installed.sizing.mtu.is_some() || self.reported_mtu.is_some();
     }
 
     /// Returns whether the SA may send, provided that it has sequence numbers.

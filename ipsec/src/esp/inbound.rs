@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::child::Child;
 use super::lifetime::Age;
+use super::mss::Clamp;
 use super::table::{Event, Table, raise};
 use super::tunnel;
 use super::{DropReason, Flow};
@@ -125,6 +126,11 @@ impl Table {
         let flow = Flow::of(inner).map_err(|_| DropReason::Malformed)?;
         child.selectors.admit_inbound(&flow)?;
         tunnel::merge_ecn(inner, flow.tos, arrival.tos)?;
+        if child.clamps_mss
+            && let Some(clamp) = Clamp::of(inner, child.inner_mtu)
+        {
+            clamp.apply(inner);
+        }
         let start = ESP_HEADER_LEN + protection.iv_len();
         Ok(start..start + inner.len())
     }

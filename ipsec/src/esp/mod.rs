@@ -17,6 +17,7 @@
 //! | `lifetime` | the volume limits of an SA |
 //! | `flow`, `selectors`, `routes` | inner header parsing, selector matching, SA lookup |
 //! | `tunnel`, `pmtu` | trailer, ECN, lengths, fragmentation, ICMP errors |
+//! | `mss` | clamping of the TCP maximum segment size |
 //! | `too_big` | ICMP "too big" errors about outer packets |
 //!
 //! Invariants: no packet is processed for a segment that the running incarnation does not serve, and no packet is sent
@@ -37,6 +38,7 @@ mod child;
 mod claim;
 mod drops;
 mod inbound;
+mod mss;
 mod outbound;
 mod pace;
 mod table;

@@ -12,6 +12,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::DropReason;
 use super::child::Child;
 use super::lifetime::Age;
+use super::mss::Clamp;
+use super::pmtu::PATH_MTU_MAX;
 use super::table::{ChildIndex, Event, Table, raise};
 use super::tunnel::{Layout, Trailer};
 use crate::record::Path;
@@ -34,6 +36,7 @@ impl Table {
         let Some(Some(child)) = self.children.get_mut(child.0 as usize) else {
             return Err(DropReason::NoPolicy);
         };
+        child.age_path_mtu(now);
         Ok(Sealer { child, events: &mut self.events, now, packets: 0 })
     }
 }
@@ -48,6 +51,11 @@ impl Sealer<'_> {
         self.child
     }
 
+    /// Applies a path MTU that the local kernel reported, in bytes.
+    pub fn lower_path_mtu(&mut self, mtu: usize) {
+        self.child.lower_path_mtu(mtu, self.now);
+    }
+
     /// Returns the length of the ESP packet for an inner packet of `inner` bytes.
     pub fn sealed_len(&self, inner: usize) -> usize {
         Layout::new(self.child.protection(), inner).total
@@ -60,9 +68,27 @@ impl Sealer<'_> {
 
     /// Writes the ESP packet for `inner` to the start of `slot` (at least `sealed_len` bytes) and returns its length.
     /// Fails with `Block` if no sequence number is left until the next grant, or `Expired` at the SA's hard limit.
+    pub fn seal(&mut self, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {
+        if self.child.clamps_mss
+            && let Some(clamp) = Clamp::of(inner, self.child.inner_mtu)
+        {
+            return self.seal_clamped(clamp, inner, slot);
+        }
+        self.seal_unchanged(inner, slot)
+    }
+
+    #[cold]
+    fn seal_clamped(&mut self, clamp: Clamp, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {
+        let mut buffer = [0; PATH_MTU_MAX];
+        let copy = buffer.get_mut(..inner.len()).ok_or(DropReason::TooBig)?;
+        copy.copy_from_slice(inner);
+        clamp.apply(copy);
+        self.seal_unchanged(copy, slot)
+    }
+
     //= ES-9
     //= ES-17
-    pub fn seal(&mut self, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {
+    fn seal_unchanged(&mut self, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {
         let child = &mut *self.child;
         let layout = Layout::new(child.protection(), inner.len());
         let Some(packet) = slot.get_mut(..layout.total) else { return Err(DropReason::TooBig) };

@@ -21,6 +21,12 @@ use crypto::cipher::Protection;
 pub const IPV4_MTU_MIN: usize = 576;
 pub const IPV6_MTU_MIN: usize = 1280;
 
+/// The path MTU that is assumed until a lower one is configured or reported.
+pub const PATH_MTU_MAX: usize = 1500;
+
+/// The time for which a reported path MTU applies (RFC 1191, 6.3).
+pub const REPORT_LIFETIME_MS: u64 = 600_000;
+
 /// The maximum length of an ICMP error: RFC 1812, 4.3.2.3 and RFC 4443, 2.4.
 const ICMPV4_LEN_MAX: usize = 576;
 const ICMPV6_LEN_MAX: usize = 1280;
@@ -64,12 +70,20 @@ pub enum TooLong {
     SendIcmp,
     /// Fragment it; see `Fragments`.
     Fragment,
+    /// Send it whole and let the outer packet be fragmented, because its sender need not go below the minimum MTU
+    /// (RFC 8200, 5).
+    FragmentOuter,
 }
 
-/// Chooses the action from the IPv4 DF bit. IPv6 packets are never fragmented in transit.
+/// Chooses the action for a packet of `len` bytes from its DF bit. IPv6 packets are never fragmented in transit.
 //= ES-20
-pub fn too_long(flow: &Flow) -> TooLong {
-    if flow.dont_fragment { TooLong::SendIcmp } else { TooLong::Fragment }
+pub fn too_long(flow: &Flow, len: usize) -> TooLong {
+    let minimum = if flow.source.is_ipv6() { IPV6_MTU_MIN } else { IPV4_MTU_MIN };
+    match flow.dont_fragment {
+        false => TooLong::Fragment,
+        true if len <= minimum => TooLong::FragmentOuter,
+        true => TooLong::SendIcmp,
+    }
 }
 
 /// Writes the ICMP error that reports `mtu` to the sender of `packet` into `out` (at least `ICMP_LEN_MAX` bytes) and
@@ -272,7 +286,8 @@ mod tests {
         {
             let packet = udp(source, destination, (1, 2), 2_000);
             let flow = Flow::of(&packet).unwrap();
-            assert_eq!(too_long(&flow), TooLong::SendIcmp);
+            assert_eq!(too_long(&flow, packet.len()), TooLong::SendIcmp);
+            assert_eq!(too_long(&flow, 1_280) == TooLong::FragmentOuter, flow.source.is_ipv6());
             let mut out = [0; ICMP_LEN_MAX];
             let len = too_big_reply(&packet, &flow, expected, &mut out).unwrap();
             let reply = &out[..len];
@@ -313,7 +328,7 @@ mod tests {
     fn fragments_reassemble_to_original_packet() {
         let mut packet = udp("10.0.0.1", "10.9.0.7", (1, 2), 3_000);
         packet[6..8].fill(0);
-        assert_eq!(too_long(&Flow::of(&packet).unwrap()), TooLong::Fragment);
+        assert_eq!(too_long(&Flow::of(&packet).unwrap(), packet.len()), TooLong::Fragment);
         // Options: NOP, a copied one (security), one that is not (timestamp).
         let options = [1, 130, 4, 7, 7, 68, 4, 5, 0, 0, 0, 0];
         packet.splice(20..20, options);

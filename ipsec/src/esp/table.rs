@@ -28,6 +28,7 @@ use super::replay::WindowState;
 use super::routes::Routes;
 use super::selectors::Selectors;
 use super::{DropReason, Drops, Flow};
+use crate::policy::Sizing;
 use crate::record::{Block, ChildRecord, Path, Side};
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 
@@ -54,8 +55,7 @@ pub struct Install {
     pub path: Path,
     /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
     pub rekey_octets: u64,
-    /// The path MTU to the peer, including outer headers.
-    pub path_mtu: usize,
+    pub sizing: Sizing,
     /// The initial replay window. Used only if the Child SA is not installed yet.
     pub replay: Replay,
     /// Counters shared with other threads.
@@ -289,12 +289,11 @@ impl Table {
         Ok(())
     }
 
-    /// Sets the path MTU of an IKE SA's Child SAs, in bytes.
-    pub fn set_path_mtu(&mut self, ike: Spi, path_mtu: usize) {
+    /// Applies a reported path MTU, in bytes, to an IKE SA's Child SAs.
+    pub fn lower_path_mtu(&mut self, ike: Spi, path_mtu: usize, now: Millis) {
         for spi in self.listed(ike.segment(), ike, ike) {
             let Some(child) = self.child_mut(spi) else { continue };
-            child.installed.path_mtu = path_mtu;
-            child.set_path(child.path);
+            child.lower_path_mtu(path_mtu, now);
         }
     }
 
@@ -403,6 +402,11 @@ impl Table {
             retained.restore_into(&mut child);
         }
         child.installed.replay = Replay::Fresh;
+        let replaced = child.installed.child.replaces.and_then(|old| self.find(old));
+        if let Some(replaced) = replaced.filter(|replaced| replaced.path == child.path) {
+            child.reported_mtu = replaced.reported_mtu;
+            child.set_path(replaced.path);
+        }
         // Publish an inherited edge, so that the next owner learns it even if no further packet arrives.
         if child.edge() > EspSeq(0) {
             child.publish_edge(&mut self.advanced);

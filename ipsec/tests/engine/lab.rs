@@ -135,6 +135,7 @@ pub fn policy() -> Gateway {
             local_id: Identity::parse("gw.example.org"),
             local_auth: Auth::Psk,
             remote_address: RemoteAddress::default(),
+            sizing: Sizing::default(),
             remote_id: IdPattern("*@example.org".into()),
             remote_auth: Auth::Psk,
             ppk: Ppk::default(),

@@ -31,7 +31,6 @@ const BATCH: usize = 45;
 const LAST_SEQ: EspSeq = EspSeq(1 << 30);
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 10, 0, 5);
-const PATH_MTU: usize = 1_500;
 const NOW: Millis = Millis(1);
 
 #[derive(Debug, Serialize)]
@@ -207,7 +206,7 @@ fn install(record: &IkeRecord) -> Result<Table, String> {
         child: ChildRecord { block, ..child.clone() },
         path: record.path,
         rekey_octets: 0,
-        path_mtu: PATH_MTU,
+        sizing: Default::default(),
         replay: Replay::Fresh,
         stats: Arc::default(),
     };

@@ -33,6 +33,7 @@ mod ppk;
 mod radius;
 mod remote_address;
 mod secrets;
+mod sizing;
 
 /// The file format version.
 const VERSION: &str = "1";
@@ -199,6 +200,7 @@ impl<'a> Compiler<'a> {
         let remote = self.remote(&mut table, known);
         let ike = self.proposals(&mut table, "ike", suites::ike, modern_ike, IkeProposal::is_legacy);
         let ppk = self.ppk(&mut table);
+        let sizing = self.sizing(&mut table);
         let pool = table.string("pool").filter(|pool| {
             let known = pools.contains(pool.value.as_str());
             if !known {
@@ -266,6 +268,7 @@ impl<'a> Compiler<'a> {
             ike,
             pool: pool.map(|pool| pool.value),
             unique,
+            sizing,
             dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
             rekey_ms: rekey.map_or(IKE_REKEY_MS, |rekey| rekey.value),
             start: start.as_ref().map_or(Start::None, |start| start.value),

@@ -59,7 +59,7 @@ impl<C: Clock> WorkerCore<C> {
             WorkerCommand::Confirm { child } => self.table.confirm(child),
             WorkerCommand::RaiseEdge { child, edge } => self.table.raise_edge(child, edge),
             WorkerCommand::PathMtu { ike, octets } => {
-                self.update_path_mtu(ike, octets);
+                self.update_path_mtu(ike, octets, now);
                 Ok(())
             }
             WorkerCommand::Send(datagrams) => {

@@ -38,7 +38,7 @@ pub enum WorkerCommand {
     Confirm { child: ChildSpi },
     /// Treat all sequence numbers up to `edge`, the previous owner's replay checkpoint, as received.
     RaiseEdge { child: ChildSpi, edge: EspSeq },
-    /// Set the path MTU to a peer, including outer headers.
+    /// Lower the path MTU to a peer, including outer headers.
     PathMtu { ike: Spi, octets: usize },
     /// Send IKE messages, after the preceding commands have taken effect.
     Send(Vec<Datagram>),

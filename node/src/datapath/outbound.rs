@@ -119,9 +119,13 @@ impl<C: Clock> WorkerCore<C> {
         let mut sealer = self.table.sealer(index, now)?;
         let child = sealer.child().spi_in();
         let port_index = ports::for_esp(&self.ports, sealer.path()).ok_or(DropReason::NoSocket)?;
+        if let Some(mtu) = self.ports[port_index].batch.take_refusal(sealer.path().peer) {
+            sealer.lower_path_mtu(mtu);
+        }
         let mut sender = FlowSender {
             port: &mut self.ports[port_index],
             route: Route { peer: sealer.path().peer, tos: tunnel::outer_tos(flow.tos) },
+            dont_fragment: flow.dont_fragment && sealer.child().copies_df(),
             stats: &mut self.stats,
             clock: &self.clock,
             lease: &self.lease,
@@ -129,16 +133,17 @@ impl<C: Clock> WorkerCore<C> {
         };
         let mtu = sealer.child().inner_mtu();
         if packets.longest() > mtu {
-            return match pmtu::too_long(flow) {
+            match pmtu::too_long(flow, packets.longest()) {
                 TooLong::SendIcmp => {
                     if let Some(packet) = packets.next() {
                         self.replies.too_big(now, packet, flow, mtu);
                         sender.stats.drops.count(DropReason::TooBig);
                     }
-                    Err(DropReason::TooBig)
+                    return Err(DropReason::TooBig);
                 }
-                TooLong::Fragment => sender.seal_fragments(&mut sealer, packets, mtu),
-            };
+                TooLong::Fragment => return sender.seal_fragments(&mut sealer, packets, mtu),
+                TooLong::FragmentOuter => sender.dont_fragment = false,
+            }
         }
         let mut parked = self.waiting.contains(child);
         while let Some(packet) = packets.next() {
@@ -223,6 +228,8 @@ impl Packets for RelayedPacket<'_> {
 struct FlowSender<'a, C> {
     port: &'a mut Port,
     route: Route,
+    /// The DF bit of the outer packets (RFC 4301, 8.1).
+    dont_fragment: bool,
     stats: &'a mut LocalCounters,
     clock: &'a C,
     lease: &'a LeaseSnapshot,
@@ -238,7 +245,7 @@ impl<C: Clock> FlowSender<'_, C> {
         }
         let slot = self.port.batch.slot(room).ok_or(DropReason::TooBig)?;
         let len = sealer.seal(packet, slot)?;
-        self.port.batch.commit(self.route, len);
+        self.port.batch.commit_with_df(self.route, len, self.dont_fragment);
         self.stats.packets_out += 1;
         self.stats.octets_out += packet.len() as u64;
         self.stats.traffic.count(sealer.child().spi_in().segment(), packet.len());

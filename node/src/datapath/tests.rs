@@ -30,6 +30,7 @@ mod early;
 mod floods;
 mod moves;
 mod relay;
+mod sizing;
 mod traffic;
 mod traps;
 mod workers;
@@ -110,7 +111,7 @@ fn install(child: ChildRecord, path: Path) -> Install {
         child,
         path,
         rekey_octets: 0,
-        path_mtu: 1_500,
+        sizing: Default::default(),
         replay: Replay::Fresh,
         stats: Arc::default(),
     }

@@ -197,6 +197,7 @@ pub struct Route {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub route: Route,
+    pub dont_fragment: bool,
     pub start: usize,
     pub len: usize,
     pub stride: usize,
@@ -243,6 +244,8 @@ pub struct SendBatch {
     used: usize,
     runs: Vec<Run>,
     datagrams: usize,
+    /// The last peer to which the kernel refused a datagram with DF, and the MTU that it knows for that peer.
+    pub(super) refusal: Option<(SocketAddr, usize)>,
 }
 
 impl Default for SendBatch {
@@ -258,6 +261,7 @@ impl SendBatch {
             used: 0,
             runs: Vec::with_capacity(RUNS_MAX),
             datagrams: 0,
+            refusal: None,
         }
     }
 
@@ -275,13 +279,23 @@ impl SendBatch {
     /// # Panics
     /// If `len` is zero or exceeds any possible slot. This is a caller bug; a peer cannot cause it.
     pub fn commit(&mut self, route: Route, len: usize) {
+        self.commit_with_df(route, len, false);
+    }
+
+    /// Like `commit`, for a datagram that neither the kernel nor a router should fragment if `dont_fragment` is set.
+    pub fn commit_with_df(&mut self, route: Route, len: usize, dont_fragment: bool) {
         assert!(len > 0 && len <= UDP_PAYLOAD_MAX && self.used + len <= self.arena.len());
         match self.runs.last_mut() {
-            Some(run) if run.can_append(&route, len) => run.len += len,
-            _ => self.runs.push(Run { route, start: self.used, len, stride: len }),
+            Some(run) if run.can_append(&route, len) && run.dont_fragment == dont_fragment => run.len += len,
+            _ => self.runs.push(Run { route, dont_fragment, start: self.used, len, stride: len }),
         }
         self.used += len;
         self.datagrams += 1;
+    }
+
+    /// Returns the kernel's path MTU to `peer`, once, if a datagram with DF has exceeded it.
+    pub fn take_refusal(&mut self, peer: SocketAddr) -> Option<usize> {
+        self.refusal.take_if(|(refused, _)| *refused == peer).map(|(_, mtu)| mtu)
     }
 
     /// Copies a datagram into the batch. Returns `false` if the batch is full, or the datagram is empty or too large.

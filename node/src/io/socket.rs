@@ -80,7 +80,20 @@ impl Bound {
     }
 
     pub fn send(&mut self, batch: &mut SendBatch) -> usize {
-        self.sender.send(self.socket.as_fd(), batch, &mut self.drops)
+        let sent = self.sender.send(self.socket.as_fd(), batch, &mut self.drops);
+        if let Some(peer) = self.sender.take_refused() {
+            batch.refusal = self.path_mtu(peer.ip()).map(|mtu| (peer, mtu));
+        }
+        sent
+    }
+
+    /// Asks the kernel for the MTU to a peer. The query uses protocol 50, so that it follows the routing rules for ESP
+    /// even if the peer's address is routed into the TUN.
+    fn path_mtu(&self, peer: IpAddr) -> Option<usize> {
+        let (local, peer) = (self.socket.local_addr().ok()?, SocketAddr::new(peer, 0));
+        let protocol = Protocol::from(libc::IPPROTO_ESP);
+        let query = Socket::new(Domain::for_address(peer), Type::RAW, Some(protocol)).ok()?;
+        query.bind(&local).and_then(|()| connected_mtu(&query, peer)).ok()
     }
 
     /// Installs the segment filter; see `filter`.
@@ -138,8 +151,11 @@ pub fn route_source(peer: SocketAddr) -> io::Result<IpAddr> {
 
 /// Returns the MTU of the route from `local` to `peer`, lowered by any path MTU that the kernel has learnt.
 pub fn route_mtu(local: IpAddr, peer: SocketAddr) -> io::Result<usize> {
-    let socket = std::net::UdpSocket::bind((local, 0))?;
-    socket.connect(peer)?;
+    connected_mtu(&std::net::UdpSocket::bind((local, 0))?.into(), peer)
+}
+
+fn connected_mtu(socket: &Socket, peer: SocketAddr) -> io::Result<usize> {
+    socket.connect(&peer.into())?;
     let (level, name) =
         if peer.is_ipv4() { (libc::IPPROTO_IP, libc::IP_MTU) } else { (libc::IPPROTO_IPV6, libc::IPV6_MTU) };
     let (mut mtu, mut len) = (0 as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
@@ -156,12 +172,10 @@ fn open(kind: Kind, local: SocketAddr, joins_group: bool) -> io::Result<Bound> {
     };
     let socket = Socket::new(Domain::for_address(local), kind_type, Some(protocol))?;
     socket.set_nonblocking(true)?;
-    // Allow fragmentation (DF clear), at the path MTU known to the kernel. Outgoing packets are already sealed, and a
-    // router that dropped them would stall the tunnel.
+    set_dont_fragment(socket.as_fd(), local.is_ipv6(), false)?;
     if local.is_ipv4() {
         socket.set_freebind_v4(true)?;
         socket.set_recv_tos_v4(true)?;
-        set(&socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT)?;
     } else {
         if kind == Kind::Udp {
             // Raw IPv6 sockets are always IPv6-only.
@@ -169,7 +183,6 @@ fn open(kind: Kind, local: SocketAddr, joins_group: bool) -> io::Result<Bound> {
         }
         socket.set_freebind_v6(true)?;
         socket.set_recv_tclass_v6(true)?;
-        set(&socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_WANT)?;
     }
     set(&socket, libc::SOL_SOCKET, libc::SO_RXQ_OVFL, 1)?;
     if kind == Kind::Udp {
@@ -191,7 +204,19 @@ fn open(kind: Kind, local: SocketAddr, joins_group: bool) -> io::Result<Bound> {
     Ok(Bound::of(kind, socket))
 }
 
-fn set<T>(socket: &Socket, level: libc::c_int, name: libc::c_int, value: T) -> io::Result<()> {
+/// Chooses what happens to the following datagrams. With `on`, they have DF, and the kernel refuses those that exceed
+/// the path MTU that it knows. Otherwise it fragments them, and so may routers.
+pub(super) fn set_dont_fragment(fd: BorrowedFd<'_>, ipv6: bool, on: bool) -> io::Result<()> {
+    if ipv6 {
+        let mode = if on { libc::IPV6_PMTUDISC_DO } else { libc::IPV6_PMTUDISC_WANT };
+        set(&fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, mode)
+    } else {
+        let mode = if on { libc::IP_PMTUDISC_DO } else { libc::IP_PMTUDISC_DONT };
+        set(&fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode)
+    }
+}
+
+fn set<T>(socket: &impl AsRawFd, level: libc::c_int, name: libc::c_int, value: T) -> io::Result<()> {
     let len = size_of::<T>() as libc::socklen_t;
     // SAFETY: the kernel only reads the value, and what it points to, during the call.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), len) };

@@ -210,6 +210,28 @@ in_namespace! { a_zero_checksum_is_accepted {
     assert_eq!(octets(receive(&mut socket, 1)), [b"as RFC 3948 allows"]);
 }}
 
+in_namespace! { a_datagram_with_df_that_exceeds_the_mtu_is_fragmented_and_reported {
+    ip("link set lo mtu 1300");
+    for host in ["127.0.0.1", "::1"] {
+        let host: IpAddr = host.parse().unwrap();
+        let mut near = UdpSocket::open(SocketAddr::new(host, 0)).unwrap();
+        let mut far = UdpSocket::open(SocketAddr::new(host, 4500)).unwrap();
+        let route = Route { peer: far.local().unwrap(), tos: 0 };
+        let mut batch = SendBatch::new();
+        for (len, count, df, refusal) in
+            [(1_200, 3, true, None), (1_400, 1, true, Some(1_300)), (1_400, 3, true, Some(1_300)), (1_400, 1, false, None)]
+        {
+            for _ in 0..count {
+                batch.slot(len).unwrap().fill(7);
+                batch.commit_with_df(route, len, df);
+            }
+            assert_eq!(near.send(&mut batch), count, "{host}: {:?}", near.drops());
+            assert_eq!(octets(receive(&mut far, count)), vec![vec![7; len]; count]);
+            assert_eq!(batch.take_refusal(route.peer), refusal, "{host}: {count} of {len}");
+        }
+    }
+}}
+
 in_namespace! { a_route_that_refuses_segmentation_gets_single_datagrams {
     ip("link set lo mtu 1500");
     for host in ["127.0.0.1", "::1"] {

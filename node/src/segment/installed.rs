@@ -7,12 +7,11 @@ use std::sync::Arc;
 
 use ipsec::admission::{self, Denial};
 use ipsec::esp::{Install, Replay};
-use ipsec::policy::Gateway;
+use ipsec::policy::{Gateway, Sizing};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis};
 use raft::state::State;
 
-use super::PATH_MTU;
 use crate::datapath::SegmentStats;
 
 pub(super) struct Installed {
@@ -20,6 +19,7 @@ pub(super) struct Installed {
     record: Arc<IkeRecord>,
     /// The Child SAs whose selectors differ from the record's.
     restricted: Vec<(ChildRecord, Denial)>,
+    sizing: Sizing,
 }
 
 impl Installed {
@@ -35,6 +35,7 @@ impl Installed {
         };
         Installed {
             record: record.clone(),
+            sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
             restricted: record.children.iter().filter_map(restrict).collect(),
         }
     }
@@ -57,7 +58,10 @@ impl Installed {
         for child in self.children().filter(|child| !state.stale().has_child(child.spi_in)) {
             let known =
                 before.and_then(|before| before.children().find(|known| known.spi_in == child.spi_in));
-            if known == Some(child) && before.is_some_and(|before| before.record.path == record.path) {
+            if known == Some(child)
+                && before
+                    .is_some_and(|before| before.record.path == record.path && before.sizing == self.sizing)
+            {
                 continue;
             }
             self.log_changes(known, child, gateway.revision);
@@ -69,7 +73,7 @@ impl Installed {
                 child: child.clone(),
                 path: record.path,
                 rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),
-                path_mtu: PATH_MTU,
+                sizing: self.sizing,
                 replay: Replay::Fresh,
                 stats: stats.get_or_create(child.spi_in),
             });

@@ -61,9 +61,6 @@ pub use context::NodeContext;
 /// Capacity of a segment actor's mailbox. When it is full, datagrams are dropped and other messages wait.
 pub const MAILBOX_CAPACITY: usize = 512;
 
-/// The default path MTU for outer packets.
-pub const PATH_MTU: usize = 1500;
-
 /// Time that a planned move waits for in-flight commits.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(250);
 

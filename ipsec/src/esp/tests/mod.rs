@@ -109,7 +109,7 @@ fn install(child: ChildRecord, path: Path) -> Install {
         child,
         path,
         rekey_octets: 0,
-        path_mtu: 1_500,
+        sizing: Default::default(),
         replay: Replay::Fresh,
         stats: Arc::default(),
     }

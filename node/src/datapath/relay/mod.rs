@@ -21,7 +21,7 @@ use std::os::fd::BorrowedFd;
 use std::{fmt, io};
 
 use ipsec::esp::{DropReason, Flow};
-use ipsec::types::{Epoch, Segment, Spi};
+use ipsec::types::{Epoch, Millis, Segment, Spi};
 use raft::state::NodeId;
 
 use super::outbound::Packets;
@@ -187,9 +187,9 @@ impl<C: Clock> WorkerCore<C> {
     }
 
     /// Applies a path MTU update, or relays it to the node that serves the IKE SA.
-    pub fn update_path_mtu(&mut self, ike: Spi, octets: usize) {
+    pub fn update_path_mtu(&mut self, ike: Spi, octets: usize, now: Millis) {
         if self.serves(ike.segment()) {
-            self.table.set_path_mtu(ike, octets);
+            self.table.lower_path_mtu(ike, octets, now);
         } else {
             let content = frame::emit_path_mtu(ike, octets);
             self.relay_packet(ike.segment(), RelayPayload::PathMtu, 0, frame::HOPS_MAX, &content);

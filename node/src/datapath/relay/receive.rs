@@ -112,7 +112,7 @@ impl<C: Clock> EventLoop<C> {
             }
             RelayPayload::PathMtu => {
                 match frame::parse_path_mtu(packet) {
-                    Some((ike, octets)) => core.table.set_path_mtu(ike, octets),
+                    Some((ike, octets)) => core.table.lower_path_mtu(ike, octets, now),
                     None => core.stats.count_relay(RelayDrop::BadFrame),
                 }
                 return None;

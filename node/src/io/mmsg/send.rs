@@ -3,6 +3,10 @@
 //! The kernel rejects UDP_SEGMENT if a datagram would need fragmentation or the egress device lacks checksum offload.
 //! Both depend on the route and may change, so the rejected run is sent one datagram at a time and segmentation is
 //! paused for that route only, never for the whole socket.
+//!
+//! DF is an option of the socket, so a change of it between two runs ends the call. A short datagram fits every path
+//! and leaves the option as it is. A datagram with DF that exceeds the kernel's path MTU is sent in fragments instead,
+//! and its peer is reported, so that the following ones can be made to fit.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,6 +18,7 @@ use super::{Arrays, CMSG_HEADER, Control, Kind};
 use crate::io::batch::{Route, Run, SendBatch};
 use crate::io::clock::{Clock, SystemClock};
 use crate::io::drops::{Drop, Drops};
+use crate::io::socket::set_dont_fragment;
 
 /// Maximum number of messages per sendmmsg call.
 const MESSAGES: usize = 64;
@@ -27,12 +32,19 @@ const PAUSE_MS: u64 = 10_000;
 /// Maximum number of paused routes. The oldest is evicted.
 const PAUSES_MAX: usize = 64;
 
+/// The longest datagram that fits the minimum MTU of IPv4, 576 bytes, with its IP and UDP headers.
+const SHORT_LEN_MAX: usize = 548;
+
 /// A batched sender.
 pub(crate) struct Sender {
     arrays: Arrays<MESSAGES>,
     kind: Kind,
     queue: Vec<Message>,
     pauses: Vec<(SocketAddr, Millis)>,
+    /// The current option of the socket.
+    dont_fragment: bool,
+    /// The peer of the last datagram that exceeded the kernel's path MTU.
+    refused: Option<SocketAddr>,
 }
 
 /// A range of the batch's arena for one route, in datagrams of `stride` bytes.
@@ -61,14 +73,25 @@ impl Sender {
             kind,
             queue: Vec::with_capacity(MESSAGES),
             pauses: Vec::with_capacity(PAUSES_MAX),
+            dont_fragment: false,
+            refused: None,
         }
+    }
+
+    /// Returns the peer of a datagram that was sent without DF since the last call because it was too long.
+    pub fn take_refused(&mut self) -> Option<SocketAddr> {
+        self.refused.take()
     }
 
     /// Sends and empties the batch. Returns the number of datagrams that the kernel accepted.
     pub fn send(&mut self, fd: BorrowedFd<'_>, batch: &mut SendBatch, drops: &mut Drops) -> usize {
         let mut sent = 0;
         for run in batch.runs() {
-            let Run { route, start, len, stride } = *run;
+            let Run { route, dont_fragment, start, len, stride } = *run;
+            if dont_fragment != self.dont_fragment && stride > SHORT_LEN_MAX {
+                sent += self.flush(fd, batch.arena(), drops);
+                self.switch_df(fd, route.peer, dont_fragment);
+            }
             if self.kind == Kind::Udp && run.count() > 1 && !self.is_paused(route.peer) {
                 sent += self.enqueue(fd, batch.arena(), Message { route, start, len, stride }, drops);
                 continue;
@@ -108,7 +131,9 @@ impl Sender {
                         drops.count(Drop::SendQueue, self.queue[at..].iter().map(Message::count).sum());
                         break;
                     }
-                    Some(libc::EINVAL | libc::EIO | libc::EMSGSIZE) if self.queue[at].is_segmented() => {
+                    Some(code @ (libc::EINVAL | libc::EIO | libc::EMSGSIZE))
+                        if self.queue[at].is_segmented() || code == libc::EMSGSIZE && self.dont_fragment =>
+                    {
                         sent += self.send_singly(fd, arena, at, drops);
                         at += 1;
                     }
@@ -123,11 +148,11 @@ impl Sender {
         sent
     }
 
-    /// Sends the datagrams of a rejected run individually and pauses segmentation for its route. Reuses the message's
-    /// own array entry, so the other messages stay prepared.
+    /// Sends the datagrams of a rejected run individually, without DF if they are too long, and otherwise pauses
+    /// segmentation for its route. Reuses the message's own array entry, so the other messages stay prepared.
     fn send_singly(&mut self, fd: BorrowedFd<'_>, arena: &[u8], at: usize, drops: &mut Drops) -> u64 {
         let whole = self.queue[at];
-        self.pause(whole.route.peer);
+        let (peer, dont_fragment) = (whole.route.peer, self.dont_fragment);
         let mut sent = 0;
         for start in (0..whole.len).step_by(whole.stride) {
             let len = whole.stride.min(whole.len - start);
@@ -138,12 +163,27 @@ impl Sender {
                     Ok(_) => sent += 1,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock && wait_writable(fd) => continue,
+                    Err(error) if reason(&error) == Drop::TooLarge && self.switch_df(fd, peer, false) => {
+                        continue;
+                    }
                     Err(error) => drops.count(reason(&error), 1),
                 }
                 break;
             }
         }
+        if self.switch_df(fd, peer, dont_fragment) {
+            self.refused = Some(peer);
+        } else {
+            self.pause(peer);
+        }
         sent
+    }
+
+    /// Sets the socket's DF option. Returns true if that changed it.
+    fn switch_df(&mut self, fd: BorrowedFd<'_>, peer: SocketAddr, on: bool) -> bool {
+        let changed = on != self.dont_fragment && set_dont_fragment(fd, peer.is_ipv6(), on).is_ok();
+        self.dont_fragment ^= changed;
+        changed
     }
 
     fn prepare(&mut self, at: usize, arena: &[u8]) {
