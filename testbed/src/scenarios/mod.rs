@@ -46,7 +46,10 @@ mod load_balance;
 pub(crate) mod many_tunnels;
 mod membership;
 mod mobike;
+mod narrow_path;
+mod nat_keepalive;
 mod nat_rebinding;
+mod peer_address;
 mod post_quantum;
 mod quick;
 mod quorum_loss;
@@ -131,6 +134,9 @@ pub fn all() -> Vec<Scenario> {
         crash_per_exchange::LIST,
         failover_replay::LIST,
         nat_rebinding::LIST,
+        nat_keepalive::LIST,
+        narrow_path::LIST,
+        peer_address::LIST,
         quorum_loss::LIST,
         drain::LIST,
         load_balance::LIST,

@@ -7,6 +7,7 @@ use super::*;
 pub mod certificates;
 mod eap_tls;
 mod passwords;
+mod paths;
 mod radius;
 
 fn source(toml: &str) -> GatewaySource {

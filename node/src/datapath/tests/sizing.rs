@@ -27,7 +27,7 @@ fn reported_mtu_only_falls_until_it_expires() {
     report(&mut env, 1_000);
     report(&mut env, 1_400);
     assert!(fits(&mut env, 900) && !fits(&mut env, 1_000));
-    let index = env.event_loop.core.table.select(&ipsec::esp::Flow::of(&downstream(1)).unwrap()).unwrap();
+    let index = env.event_loop.core.table.select(&Flow::of(&downstream(1)).unwrap()).unwrap();
     let later = env.clock.now().after(REPORT_LIFETIME_MS);
     assert_eq!(env.event_loop.core.table.sealer(index, later).unwrap().child().inner_mtu(), 1_438);
 }
