@@ -148,6 +148,7 @@ impl Endpoint {
         let (Some(offer), Some(ts_i), Some(ts_r)) = (payloads.sa(), payloads.ts_i(), payloads.ts_r()) else {
             return Err(invalid());
         };
+        let ts_i = &with_leases(ts_i, request.inner_addresses);
         let agreed = match request.replaces {
             Some(old) => agree_rekey(connection, old, offer, ts_i, ts_r, request.create_child_sa)?,
             None => {
@@ -306,6 +307,16 @@ fn half_made(child: ChildRecord, nonces: Nonces<'_>, shared: Option<Secret>) -> 
         secrets: SharedSecrets::of(shared.unwrap_or_default()),
         done: 0,
     }
+}
+
+/// Reads `0.0.0.0/32` and `::/128` as the leased address of that family. OpenIKED proposes them for `from dynamic`.
+fn with_leases(requested: &Ts, leased: &[IpAddr]) -> Ts {
+    let resolve = |selector: &Selector| {
+        let lease = leased.iter().find(|ip| ip.is_ipv4() == selector.end.is_ipv4());
+        let lease = lease.filter(|_| selector.end.is_unspecified());
+        lease.map_or(*selector, |&ip| Selector { start: ip, end: ip, ..*selector })
+    };
+    Ts::new(requested.selectors.iter().map(resolve).collect())
 }
 
 fn agree_new(

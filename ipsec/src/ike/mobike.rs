@@ -140,14 +140,17 @@ pub(super) fn needs_routability_check(record: &IkeRecord) -> bool {
         && record.mobility.is_some_and(|mobility| mobility.unverified.is_some())
 }
 
-/// Builds a return routability check (RFC 4555, 3.7).
+/// Builds a return routability check (RFC 4555, 3.7). Libreswan echoes COOKIE2 only beside NAT detection payloads.
 //= IK-102
-pub(super) fn routability_request(rng: &mut dyn Rng) -> OutgoingRequest {
+pub(super) fn routability_request(record: &IkeRecord, rng: &mut dyn Rng) -> OutgoingRequest {
     let mut cookie = vec![0; 2 * COOKIE2_LEN_MIN];
     rng.fill(&mut cookie);
+    let ((spi_i, spi_r), path) = (record.spis(), record.ike_path());
+    let [source, destination] = nat::notifies(spi_i, spi_r, path.local, path.peer);
+    let payloads = Payloads::default().with(source).with(destination);
     OutgoingRequest {
         exchange: ExchangeType::INFORMATIONAL,
-        payloads: Payloads::default().with(Notify::new(NotifyType::COOKIE2, cookie.clone())),
+        payloads: payloads.with(Notify::new(NotifyType::COOKIE2, cookie.clone())),
         purpose: Purpose::Routability { cookie },
     }
 }

@@ -69,16 +69,20 @@ impl Endpoint {
             sa.busy = true;
             let why = match record.phase {
                 Phase::Closing { why } => why,
-                _ => CloseReason::PeerSilent,
+                Phase::Replaced { .. } => CloseReason::Rekeyed,
+                Phase::Connecting | Phase::Established => CloseReason::PeerSilent,
             };
             let (exchange, ended) = match record.phase {
                 Phase::Connecting => {
                     let failure = ("no response to IKE_AUTH", None);
-                    (ExchangeType::IKE_AUTH, self.start_failed(&record.connection, failure, ctx))
+                    (ExchangeType::IKE_AUTH, Some(self.start_failed(&record.connection, failure, ctx)))
                 }
-                _ => (ExchangeType::INFORMATIONAL, down_event(record, why)),
+                // The tunnel continues on the new IKE SA. OpenIKED never answers the Delete of the old one.
+                _ if why == CloseReason::Rekeyed => (ExchangeType::INFORMATIONAL, None),
+                _ => (ExchangeType::INFORMATIONAL, Some(down_event(record, why))),
             };
-            let events = vec![Event::Exchange { exchange, result: ExchangeResult::TimedOut }, ended];
+            let mut events = vec![Event::Exchange { exchange, result: ExchangeResult::TimedOut }];
+            events.extend(ended);
             return Some(self.commit(record, vec![Step::Remove { why }], Vec::new(), events, ctx));
         }
         timer.wait_ms = timer.wait_ms * limits::RETRANSMIT_PERCENT / 100;
@@ -118,7 +122,7 @@ impl Endpoint {
             return Some(self.commit(record, vec![Step::Await(None)], Vec::new(), Vec::new(), ctx));
         }
         if mobike::needs_routability_check(record) {
-            return self.request_with(record, Vec::new(), mobike::routability_request(ctx.rng), ctx);
+            return self.request_with(record, Vec::new(), mobike::routability_request(record, ctx.rng), ctx);
         }
         if let Some(command) = (!sa.timers.commands.is_empty()).then(|| sa.timers.commands.remove(0)) {
             if let Some(action) = self.execute(record, command, ctx) {

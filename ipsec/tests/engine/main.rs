@@ -19,6 +19,7 @@ mod legacy;
 mod liar;
 mod lifecycle;
 mod mobike;
+mod peers;
 mod ppk;
 mod radius;
 mod recovery;
