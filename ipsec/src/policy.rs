@@ -94,6 +94,8 @@ pub struct Child {
     pub rekey_after_ms: u64,
     pub rekey_bytes: u64,
     pub strict_replay: bool,
+    /// Overrides the connection's `start`.
+    pub start: Option<Start>,
 }
 
 /// Addresses leased to clients, and the configuration attributes sent with them.
@@ -193,7 +195,7 @@ pub enum Unique {
     Never,
 }
 
-/// When the gateway initiates a connection automatically. An administrator may initiate it at any time.
+/// When the gateway initiates a child automatically. An administrator may initiate it at any time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Start {
     #[default]
@@ -260,6 +262,21 @@ impl Connection {
     pub fn accepts_legacy(&self) -> bool {
         let mut esp = self.children.iter().flat_map(|child| &child.esp);
         self.ike.iter().any(IkeProposal::is_legacy) || esp.any(EspProposal::is_legacy)
+    }
+
+    /// Returns when the gateway initiates `child`.
+    pub fn start_of(&self, child: &Child) -> Start {
+        child.start.unwrap_or(self.start)
+    }
+
+    /// Returns true if the gateway keeps any child up.
+    pub fn starts_always(&self) -> bool {
+        self.children.iter().any(|child| self.start_of(child) == Start::Always)
+    }
+
+    /// Returns true if the gateway initiates any child without an administrator.
+    pub fn starts_automatically(&self) -> bool {
+        self.children.iter().any(|child| self.start_of(child) != Start::None)
     }
 
     /// Returns the local certificate and key, if any.

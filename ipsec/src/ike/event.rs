@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::policy::Identity;
+use crate::policy::{Identity, Selector};
 use crate::record::{ChildRecord, CloseReason, EspSuite, IkeRecord, IkeSuite, Side};
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{ExchangeType, NotifyType};
@@ -155,6 +155,14 @@ pub enum Event {
         notify: Option<NotifyType>,
         reason: &'static str,
         again_ms: Option<u64>,
+    },
+    /// The peer narrowed our Child SA, and did not accept this remaining pair of networks in another one.
+    NetworksRefused {
+        ike: IkeName,
+        child: String,
+        local: Selector,
+        remote: Selector,
+        notify: Option<NotifyType>,
     },
     Down {
         ike: IkeName,

@@ -12,6 +12,7 @@ use crate::limits::WAITING_PER_IKE_SA;
 use crate::record::{IkeKeys, IkeRecord, Path, Side};
 use crate::types::{Epoch, Millis, Revision};
 
+use super::initiator::remainder::Remainder;
 use super::ke_retry::KeRetry;
 use super::timer::Timers;
 use super::{Context, SaCommand};
@@ -34,6 +35,7 @@ pub(super) struct Sa {
     pub ike_ke: KeRetry,
     /// The same for each Child SA, by its name in the policy.
     pub child_ke: BTreeMap<String, KeRetry>,
+    pub remainder: Remainder,
     next: Millis,
 }
 
@@ -51,8 +53,21 @@ impl Sa {
         let timers = Timers::new(record, ctx);
         let (busy, waiting, moved, in_flight) = (false, VecDeque::new(), None, None);
         let (ike_ke, child_ke, next) = (KeRetry::default(), BTreeMap::new(), Millis(0));
-        let mut sa =
-            Sa { seal, open, stale: false, busy, waiting, moved, timers, in_flight, ike_ke, child_ke, next };
+        let remainder = Remainder::default();
+        let mut sa = Sa {
+            seal,
+            open,
+            stale: false,
+            busy,
+            waiting,
+            moved,
+            timers,
+            in_flight,
+            ike_ke,
+            child_ke,
+            remainder,
+            next,
+        };
         sa.schedule(record, ctx);
         sa
     }

@@ -153,6 +153,7 @@ pub fn policy() -> Gateway {
                 rekey_after_ms: 0,
                 rekey_bytes: 0,
                 strict_replay: false,
+                start: None,
             }],
         }],
         pools: vec![Pool {

@@ -7,6 +7,7 @@ mod admission;
 #[path = "../../../testbed/src/support/ca.rs"]
 mod ca;
 mod certificates;
+mod children;
 mod clients;
 mod configuration;
 mod connect;

@@ -67,7 +67,7 @@ fn unanswered_delete_of_rekeyed_sa_reports_no_down() {
             lab.deliver(&request[0]);
         }
         assert_eq!(lab.records.len(), 2);
-        (0..120).for_each(|_| drop(lab.sleep(1_000)));
+        (0..150).for_each(|_| drop(lab.sleep(1_000)));
         assert_eq!(lab.records.len(), 1, "the old IKE SA is removed");
         assert!(lab.only().spi != old && lab.only().children.len() == 1);
         assert!(!lab.events.iter().any(|event| matches!(event, Event::Down { .. })), "{:?}", lab.events);

@@ -30,7 +30,7 @@ pub struct Sites {
     pub paris: Lab,
     nat: bool,
     /// Drops all datagrams.
-    cut: bool,
+    pub cut: bool,
 }
 
 fn site(us: (&str, &str, &str), them: (&str, &str, &str), start: Start) -> Gateway {
@@ -82,6 +82,12 @@ impl Sites {
             to_lyon.extend(self.paris.sleep(0));
         }
         panic!("the exchange does not terminate");
+    }
+
+    /// Makes Lyon initiate.
+    pub fn start(&mut self, trigger: StartTrigger) {
+        assert!(self.lyon.engine(|endpoint, ctx| endpoint.start(NAME, trigger, ctx)));
+        self.pass(0);
     }
 
     /// Advances the time in small steps, so that each timer fires on time.
@@ -435,8 +441,11 @@ fn closed_connection_restarts_by_start_policy() {
     for start in [Start::Always, Start::Trap, Start::None] {
         let mut sites = Sites::new(start, Start::None);
         let initiate = |sites: &mut Sites| {
-            assert!(sites.lyon.engine(|endpoint, ctx| endpoint.start(NAME, StartTrigger::Packet, ctx)));
-            sites.pass(0);
+            sites.start(if start == Start::None {
+                StartTrigger::Administrator
+            } else {
+                StartTrigger::Packet
+            });
         };
         sites.pass_in_steps(3_000);
         assert_eq!(sites.lyon.records.is_empty(), start != Start::Always, "{start:?}");

@@ -44,6 +44,7 @@ const CHILD_REKEY_OCTETS: u64 = 500 << 30;
 /// Shorter lifetimes would keep a node busy with rekeying.
 const REKEY_MS_MIN: u64 = 60_000;
 const REKEY_OCTETS_MIN: u64 = 1 << 20;
+const STARTS: [(&str, Start); 3] = [("none", Start::None), ("trap", Start::Trap), ("always", Start::Always)];
 const DPD_MS_MIN: u64 = 1_000;
 const IDENTITY_OCTETS_MAX: usize = 255;
 
@@ -225,8 +226,8 @@ impl<'a> Compiler<'a> {
         }
         let rekey = table.duration_ms("rekey");
         self.at_least(&rekey, REKEY_MS_MIN, "rekey", "1m");
-        let words = [("none", Start::None), ("trap", Start::Trap), ("always", Start::Always)];
-        let start = table.word("start", &words, &[]);
+        let start = table.word("start", &STARTS, &[]);
+        let mut starts = Vec::from_iter(start.as_ref().map(|start| (start.value, start.span.clone())));
 
         let mut children = Vec::new();
         let named = table.named_tables("children");
@@ -236,8 +237,11 @@ impl<'a> Compiler<'a> {
                 &format!("[connections.{name}.children.net]\nlocal_ts = [\"10.10.0.0/24\"]"),
             );
         }
-        for (child_name, child) in named {
-            children.extend(self.child(child_name, child, has_pool));
+        for (child_name, mut child) in named {
+            let own = if self.dialect >= Dialect::V2 { child.word("start", &STARTS, &[]) } else { None };
+            let start = own.as_ref().map(|own| own.value);
+            starts.extend(own.map(|own| (own.value, own.span)));
+            children.extend(self.child(child_name, child, has_pool).map(|child| Child { start, ..child }));
         }
         let local = self.eap_only(&mut table, local, remote.as_ref());
         if let (Some((_, Auth::Psk)), Some((.., users))) = (&local, &remote)
@@ -274,11 +278,11 @@ impl<'a> Compiler<'a> {
             start: start.as_ref().map_or(Start::None, |start| start.value),
             children,
         };
-        if let Some(start) = start.filter(|start| start.value != Start::None)
+        if let Some((_, span)) = starts.into_iter().find(|(start, _)| *start != Start::None)
             && let Err(why) = connection.initiation_target()
         {
             let text = format!("connection {:?} cannot be initiated: {why}", connection.name);
-            self.notes.add(Diagnostic::error(Code::Conflict, start.span, text).help(
+            self.notes.add(Diagnostic::error(Code::Conflict, span, text).help(
                 "remote = { address = \"198.51.100.40\", id = \"branch1\", auth = \"psk\" }, or remove start",
             ));
         }
@@ -424,6 +428,7 @@ impl<'a> Compiler<'a> {
             rekey_after_ms,
             rekey_bytes,
             strict_replay: strict.is_some_and(|strict| strict.value),
+            start: None,
         })
     }
 

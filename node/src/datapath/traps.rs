@@ -37,13 +37,13 @@ pub struct Trap {
 impl Trap {
     /// Returns all traps of a configuration.
     pub fn from_config(gateway: &Gateway) -> Vec<Trap> {
-        let connections = gateway.connections.iter().filter(|connection| connection.start == Start::Trap);
-        connections.flat_map(Trap::from_connection).collect()
+        gateway.connections.iter().flat_map(Trap::from_connection).collect()
     }
 
     fn from_connection(connection: &Connection) -> Vec<Trap> {
         let name: Arc<str> = connection.name.as_str().into();
-        let children = connection.children.iter().map(|child| Trap {
+        let trapped = connection.children.iter().filter(|child| connection.start_of(child) == Start::Trap);
+        let children = trapped.map(|child| Trap {
             connection: name.clone(),
             segment: Segment::of_connection(&name),
             remote: child.remote_ts.clone(),

@@ -35,6 +35,14 @@ fn report_one(observe: &Observe, event: ike::Event, index: u64) {
                 again_ms,
             });
         }
+        ike::Event::NetworksRefused { ike, child, local, remote, notify } => {
+            observe.emit(Event::IkeStartFailed {
+                connection: ike.connection,
+                notify: notify.map(|notify| notify.to_string()),
+                why: format!("the peer accepts child {child} only without {local} to {remote}"),
+                again_ms: None,
+            });
+        }
         ike::Event::Down { ike, why } => observe.emit(Event::IkeDown {
             spi_i: ike.spi_i,
             spi_r: ike.spi_r,

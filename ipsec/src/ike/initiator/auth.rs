@@ -85,7 +85,8 @@ impl Endpoint {
         let peer_id = responder_id.clone().unwrap_or_else(|| Identity::parse(&path.peer.ip().to_string()));
         let made = sa::keys(&keys, suite.protection, Side::Us, self.guard.epoch, ctx);
         let (mut seal, open) = made.ok_or("the keys do not fit the suite")?;
-        let policy = connection.children.first().ok_or("the connection has no child")?;
+        let policy = self.starts.wanted(connection).next();
+        let policy = policy.or(connection.children.first()).ok_or("the connection has no child")?;
         let spi_in = self.fresh_child_spi(ctx).ok_or("no free SPI")?;
 
         let id_i = Id::new(&connection.local_id);

@@ -1,38 +1,56 @@
 //! Additional Child SAs of a connection that we initiated (RFC 7296, 1.3.1). IKE_AUTH creates the first one.
 
+use std::slice::from_ref;
+
+use crate::limits::CHILDREN_PER_IKE_SA;
 use crate::policy::{Child, Connection, EspProposal};
-use crate::record::{ChildPhase, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step};
+use crate::record::{
+    AgreedSa, ChildPhase, ChildRecord, CloseReason, IkeRecord, NewChild, Phase, Purpose, Step,
+};
 use crate::wire::{ExchangeType, NotifyType, Payloads};
 
+use super::remainder::{Pair, serves};
 use crate::ike::create_child::{RequestedChild, child_from_response};
 use crate::ike::exchange::{Conclusion, OutgoingRequest};
 use crate::ike::follow_up::{keyed_child, new_child};
 use crate::ike::informational::delete_ike;
 use crate::ike::ke_retry::other_child_group;
 use crate::ike::keys::Nonces;
-use crate::ike::{Context, Endpoint, SaCommand};
-
-/// Returns the first configured child that this IKE SA lacks.
-pub(in crate::ike) fn missing_child<'a>(record: &IkeRecord, connection: &'a Connection) -> Option<&'a Child> {
-    let exists = |policy: &Child| {
-        let mut own = record.children.iter().filter(|child| child.name == policy.name);
-        own.any(|child| !matches!(child.phase, ChildPhase::Closing { .. }))
-    };
-    connection.children.iter().find(|policy| !exists(policy))
-}
+use crate::ike::{Context, Endpoint, Event, SaCommand};
 
 impl Endpoint {
+    /// Returns the first wanted child that this IKE SA lacks, with a pair of networks if it lacks only some of them.
+    pub(super) fn missing_child<'a>(
+        &self,
+        record: &IkeRecord,
+        connection: &'a Connection,
+    ) -> Option<(&'a Child, Option<Pair>)> {
+        let remainder = &self.sas.get(&record.spi)?.remainder;
+        // A rekey needs room for one more Child SA.
+        let has_room = record.children.len() + 1 < CHILDREN_PER_IKE_SA;
+        self.starts.wanted(connection).find_map(|policy| {
+            let sas: Vec<&ChildRecord> = open_children(record, &policy.name).collect();
+            if sas.is_empty() {
+                return Some((policy, None));
+            }
+            let pair = remainder.next((&policy.local_ts, &policy.remote_ts), &sas).filter(|_| has_room)?;
+            Some((policy, Some(pair)))
+        })
+    }
+
     pub(in crate::ike) fn missing_child_request(
         &mut self,
         record: &IkeRecord,
         ctx: &mut Context<'_>,
     ) -> Option<OutgoingRequest> {
-        let policy = missing_child(record, ctx.gateway.connection(&record.connection)?)?;
+        let (policy, pair) = self.missing_child(record, ctx.gateway.connection(&record.connection)?)?;
+        self.sas.get_mut(&record.spi)?.remainder.requested = pair;
         let esp: Vec<&EspProposal> = policy.esp.iter().collect();
         let preferred = self.sas.get(&record.spi).and_then(|sa| sa.child_ke.get(&policy.name)?.group);
         let allowed = |group: &_| esp.iter().any(|suite| suite.group.is_none_or(|own| own == *group));
         let group = preferred.filter(allowed).or(esp.first()?.group);
         let selectors = (&policy.local_ts[..], &policy.remote_ts[..]);
+        let selectors = pair.as_ref().map_or(selectors, |(ours, theirs)| (from_ref(ours), from_ref(theirs)));
         let wanted = (&esp[..], group, record.suite.additional);
         let (payloads, child) =
             self.child_request(Payloads::default(), &policy.name, wanted, selectors, ctx)?;
@@ -61,6 +79,12 @@ impl Endpoint {
                 sa.timers.enqueue(SaCommand::CreateMissingChildren(record.spi));
                 return Conclusion { refused: true, ..Conclusion::default() };
             }
+            // The rest of the child works, so this is no reason to back off.
+            if error.kind != NotifyType::TEMPORARY_FAILURE
+                && let Some(event) = self.decline_pair(record, &requested.name, None, Some(error.kind))
+            {
+                return Conclusion { events: vec![event], refused: true, ..Conclusion::default() };
+            }
             let failure = ("the peer refused an additional child SA", Some(error.kind));
             let events = vec![self.start_failed(name, failure, ctx)];
             // Some peers create Child SAs only in IKE_AUTH.
@@ -85,10 +109,43 @@ impl Endpoint {
         });
         // As in a rekey, the peer may have created a Child SA that we cannot accept.
         let Some(half_made) = made else { return Conclusion::protocol_violation() };
-        if half_made.next().is_some() {
-            return self.continue_key_exchanges(record, half_made, (false, None), payloads, ctx);
-        }
-        keyed_child(record, &half_made)
-            .map_or_else(Conclusion::protocol_violation, |child| new_child(record, child))
+        let declined = match &half_made.sa {
+            AgreedSa::Child(child) => self.decline_pair(record, &requested.name, Some(&**child), None),
+            AgreedSa::Ike { .. } => None,
+        };
+        let mut conclusion = match half_made.next() {
+            Some(_) => self.continue_key_exchanges(record, half_made, (false, None), payloads, ctx),
+            None => keyed_child(record, &half_made)
+                .map_or_else(Conclusion::protocol_violation, |child| new_child(record, child)),
+        };
+        conclusion.events.extend(declined);
+        conclusion
     }
+
+    /// If the request was for a single pair of networks that `accepted` does not serve, stops requesting that pair and
+    /// returns the warning.
+    fn decline_pair(
+        &mut self,
+        record: &IkeRecord,
+        child: &str,
+        accepted: Option<&ChildRecord>,
+        notify: Option<NotifyType>,
+    ) -> Option<Event> {
+        let remainder = &mut self.sas.get_mut(&record.spi)?.remainder;
+        let pair = remainder.requested.filter(|pair| !accepted.is_some_and(|sa| serves(sa, pair)))?;
+        remainder.declined.insert(pair);
+        let (local, remote) = pair;
+        Some(Event::NetworksRefused { ike: record.into(), child: child.to_owned(), local, remote, notify })
+    }
+}
+
+/// Returns the Child SAs with this name that are not being deleted.
+pub(super) fn open_children<'a>(
+    record: &'a IkeRecord,
+    name: &'a str,
+) -> impl Iterator<Item = &'a ChildRecord> {
+    record
+        .children
+        .iter()
+        .filter(move |child| child.name == name && !matches!(child.phase, ChildPhase::Closing { .. }))
 }

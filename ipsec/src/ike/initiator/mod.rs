@@ -18,21 +18,21 @@ pub(super) mod auth;
 pub(super) mod child;
 pub(super) mod init;
 pub(super) mod intermediate;
+pub(super) mod remainder;
 mod target;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crypto::cipher::{OpenKey, SealKey};
 
 use crate::limits;
-use crate::policy::{Connection, Identity, Start as When, Unique};
+use crate::policy::{Child, Connection, Identity, Start as When, Unique};
 use crate::record::{CloseReason, IkeRecord, Phase, Side, Step};
 use crate::types::{Millis, Segment, Spi};
 use crate::wire::{ExchangeType, NotifyType};
 
 use super::exchange::down_event;
-use super::initiator::child::missing_child;
 use super::initiator::init::Init;
 use super::initiator::intermediate::Intermediate;
 use super::{Action, Context, Endpoint, Event, ExchangeResult, SaCommand};
@@ -40,7 +40,8 @@ use super::{Action, Context, Endpoint, Event, ExchangeResult, SaCommand};
 /// The reason for initiating a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartTrigger {
-    /// An outbound packet without an SA. It does not bypass the backoff after a failure.
+    /// An outbound packet without an SA. It does not bypass the backoff after a failure, and starts no child with
+    /// `start = "none"`.
     Packet,
     Administrator,
 }
@@ -50,8 +51,8 @@ pub enum StartTrigger {
 pub(super) struct Starts(BTreeMap<String, Start>);
 
 struct Start {
-    /// Initiation was requested. `start = "always"` needs no request.
-    wanted: bool,
+    /// The children that were requested, by name. `start = "always"` needs no request.
+    wanted: BTreeSet<String>,
     /// Consecutive failed attempts.
     failures: u32,
     /// The time of the next check.
@@ -78,13 +79,21 @@ pub(super) enum Attempt {
 const NEVER: Millis = Millis(u64::MAX);
 
 impl Endpoint {
-    /// Requests that the connection and all its Child SAs be established. Returns false if this segment cannot initiate
+    /// Requests that the connection and its Child SAs be established. Returns false if this segment cannot initiate
     /// it.
     pub fn start(&mut self, connection: &str, trigger: StartTrigger, ctx: &Context<'_>) -> bool {
         let Some(start) = self.starts.0.get_mut(connection) else { return false };
+        let Some(connection) = ctx.gateway.connection(connection) else { return false };
+        let by_administrator = trigger == StartTrigger::Administrator;
         let waits = start.failures > 0 && start.at != NEVER && start.at > ctx.now;
-        if start.attempt.is_none() && (trigger == StartTrigger::Administrator || !waits) {
-            (start.wanted, start.at) = (true, ctx.now);
+        if by_administrator || !waits && start.attempt.is_none() {
+            let children = connection.children.iter();
+            let children =
+                children.filter(|child| by_administrator || connection.start_of(child) != When::None);
+            start.wanted.extend(children.map(|child| child.name.clone()));
+            if start.attempt.is_none() {
+                start.at = ctx.now;
+            }
         }
         true
     }
@@ -168,16 +177,14 @@ impl Endpoint {
         let since = *start.up.get_or_insert(Millis(ctx.now.0.saturating_sub(age_ms)));
         // An IKE SA in another segment was initiated by the peer, which must also request its Child SAs.
         let ours = up.segment() == self.guard.segment;
-        if ours
-            && (start.wanted || connection.start == When::Always)
-            && missing_child(up, connection).is_some()
-        {
+        if ours && self.missing_child(up, connection).is_some() {
             let sa = self.sas.get_mut(&up.spi)?;
             sa.timers.enqueue(SaCommand::CreateMissingChildren(up.spi));
             sa.wake();
             return None;
         }
-        start.wanted = false;
+        let start = self.starts.0.get_mut(&connection.name)?;
+        start.wanted.clear();
         if ctx.now.since(since) >= limits::START_STABLE_MS {
             start.failures = 0;
         }
@@ -224,10 +231,10 @@ impl Endpoint {
         (reason, notify): (&'static str, Option<NotifyType>),
         ctx: &mut Context<'_>,
     ) -> Event {
-        let again = ctx.gateway.connection(connection).is_some_and(|it| it.start == When::Always);
+        let again = ctx.gateway.connection(connection).is_some_and(Connection::starts_always);
         let start = self.starts.0.get_mut(connection);
         let wait_ms = start.map(|start| {
-            start.wanted = false;
+            start.wanted.clear();
             start.back_off(ctx)
         });
         Event::StartFailed {
@@ -287,6 +294,15 @@ impl Starts {
         let mut sas = ctx.gateway.connections.iter().flat_map(|other| ctx.view.of_peer(&other.name, peer_id));
         self.0.get(connection).is_some_and(|start| start.lost_state)
             && !sas.any(|sa| matches!(sa.phase, Phase::Connecting | Phase::Established))
+    }
+
+    /// Returns the children of `connection` that should be up now, in configuration order.
+    pub fn wanted<'a>(&self, connection: &'a Connection) -> impl Iterator<Item = &'a Child> {
+        let start = self.0.get(&connection.name);
+        connection.children.iter().filter(move |child| {
+            connection.start_of(child) == When::Always
+                || start.is_some_and(|start| start.wanted.contains(&child.name))
+        })
     }
 
     /// Returns a connection whose check is due.
@@ -384,7 +400,7 @@ impl Starts {
 impl Default for Start {
     fn default() -> Start {
         Start {
-            wanted: false,
+            wanted: BTreeSet::new(),
             failures: 0,
             at: NEVER,
             up: None,
@@ -407,7 +423,7 @@ impl Start {
             }
             self.failures = 0;
         }
-        let due = self.wanted || connection.start == When::Always;
+        let due = !self.wanted.is_empty() || connection.starts_always();
         if !due {
             self.at = NEVER;
         }

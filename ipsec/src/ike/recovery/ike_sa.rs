@@ -17,7 +17,6 @@ use crate::limits::recovery::{
     CLOSING_TIMEOUT_MS, IKE_REFUSALS_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, REQUEST_TIMEOUT_MS,
     RETRY_MS, TIMEOUT_MS,
 };
-use crate::policy::Start;
 use crate::record::{CloseReason, IkeRecord, Outstanding, Phase, Step};
 use crate::types::{MessageId, Millis};
 use crate::wire::Header;
@@ -57,7 +56,7 @@ impl StaleIke {
         let connection = ctx.gateway.connection(&record.connection);
         let timeout_ms = match connection {
             Some(_) if next_stale(record, ctx).is_none() => 0,
-            Some(connection) if connection.start == Start::None => TIMEOUT_MS,
+            Some(connection) if !connection.starts_automatically() => TIMEOUT_MS,
             Some(_) => INITIATOR_TIMEOUT_MS,
             None => 0,
         };

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use ipsec::limits::{CHILDREN_PER_IKE_SA, PROPOSALS_MAX, SUBNETS_MAX};
-use ipsec::policy::{Connection, Network, Pool, Selector, Start};
+use ipsec::policy::{Connection, Network, Pool, Selector};
 
 use super::Compiler;
 use crate::config::diagnostic::{Code, Diagnostic};
@@ -76,7 +76,7 @@ impl Compiler<'_> {
             if connection.children.len() >= CHILDREN_PER_IKE_SA {
                 let (count, limit) = (connection.children.len(), CHILDREN_PER_IKE_SA - 1);
                 let text = format!("connection {name:?} has {count} children; one IKE SA carries {limit}");
-                if connection.start == Start::None { warn(text) } else { error(text) }
+                if connection.starts_automatically() { error(text) } else { warn(text) }
             }
             let long_esp = connection.children.iter().any(|child| child.esp.len() > PROPOSALS_MAX);
             if long_esp || !ipsec::ike::fits_one_offer(&connection.ike) {

@@ -9,6 +9,7 @@ mod eap_tls;
 mod passwords;
 mod paths;
 mod radius;
+mod starting;
 
 fn source(toml: &str) -> GatewaySource {
     let files =

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use ipsec::policy::{Connection, Start};
+use ipsec::policy::Connection;
 use ipsec::record::Phase;
 use ipsec::types::Segment;
 use raft::metrics::Histogram;
@@ -165,7 +165,7 @@ impl HealthChecker {
     /// Checks the connections that the cluster keeps up, whichever node initiates them.
     fn check_tunnels(&mut self, context: &HealthContext, state: &State) {
         let gateway = context.gateway.load();
-        let always = gateway.connections.iter().filter(|connection| connection.start == Start::Always);
+        let always = gateway.connections.iter().filter(|connection| connection.starts_always());
         let is_up = |connection: &Connection| {
             let Ok((_, peer)) = connection.initiation_target() else { return true };
             sas_of(state, &connection.name, peer.as_ref()).any(|sa| sa.phase == Phase::Established)

@@ -1,0 +1,23 @@
+//! Tests for `start` in a child and for `reauth`.
+
+use ipsec::policy::{Dialect, Start};
+
+use super::{SITE, certificates, compile, diagnose, source};
+
+fn diagnose_v2(toml: &str) -> Vec<String> {
+    certificates::diagnose(&source(toml).with_dialect(Dialect::V2))
+}
+
+#[test]
+fn start_of_a_child_needs_dialect_2_and_a_target() {
+    let toml = SITE.replace("local_ts ", "start = \"always\"\nlocal_ts ");
+    let gateway = compile(&source(&toml).with_dialect(Dialect::V2), 1).unwrap();
+    let connection = &gateway.connections[0];
+    assert_eq!(
+        (connection.start, connection.start_of(&connection.children[0])),
+        (Start::None, Start::Always)
+    );
+    assert!(diagnose(&toml)[0].contains("unknown"), "{:?}", diagnose(&toml));
+    let errors = diagnose_v2(&toml.replace("address = \"198.51.100.40\", ", ""));
+    assert!(errors[0].starts_with("7:") && errors[0].contains("cannot be initiated"), "{errors:?}");
+}
