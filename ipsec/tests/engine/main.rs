@@ -23,6 +23,7 @@ mod mobike;
 mod peers;
 mod ppk;
 mod radius;
+mod reauth;
 mod recovery;
 mod refusals;
 mod rekey;

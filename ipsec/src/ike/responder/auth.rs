@@ -157,7 +157,11 @@ impl Endpoint {
         let PeerAuthenticated { peer_id, admitted, certified, mixed, ppk_id, .. } = peer;
         let (spi, gateway) = (header.spi_r, ctx.gateway);
         let connection = gateway.connection(&auth.connection).ok_or(DropReason::NoConnection)?;
-        let older = superseded(connection, peer_id, payloads, ctx);
+        let mut older = superseded(connection, peer_id, payloads, ctx);
+        let by_policy = !older.is_empty();
+        if !by_policy {
+            older.extend(reauthenticated(connection, peer_id, payloads, datagram, ctx));
+        }
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
         let mut record = new_record(half_open, connection, peer_id.clone(), datagram, payloads, ctx);
         if older.iter().any(|other| has_overtaken(other, &record, ctx)) {
@@ -216,6 +220,10 @@ impl Endpoint {
                 });
                 reply.push(notify);
             }
+        }
+        // A reauthentication that yields no tunnel leaves the old one in place.
+        if !by_policy && record.inner_addresses.is_empty() {
+            older.clear();
         }
         if record.mobility.is_some() {
             let announced = mobike::announcements(datagram.local.ip(), &ctx.gateway.addresses);
@@ -383,6 +391,29 @@ fn superseded(
     let mut older = ctx.view.of_peer(&connection.name, peer);
     older.retain(|record| record.phase == Phase::Established && !may_be_simultaneous(record, ctx));
     older
+}
+
+/// Returns the IKE SA that the peer replaces in a make-before-break reauthentication: one from the same outer address
+/// and port whose inner address it requests. Another device of that user may request the address too, because it had it
+/// before, but not from that port. An address has one holder (I9), so the old IKE SA ends at once.
+fn reauthenticated(
+    connection: &Connection,
+    peer: &Identity,
+    payloads: &Payloads,
+    datagram: &Datagram,
+    ctx: &Context<'_>,
+) -> Option<Arc<IkeRecord>> {
+    let request = payloads.config()?;
+    let requested = [true, false].into_iter().flat_map(|v4| requested_addresses(request, v4)).flatten();
+    let requested: Vec<IpAddr> = requested.filter(|ip| !ip.is_unspecified()).collect();
+    if requested.is_empty() {
+        return None;
+    }
+    ctx.view.of_peer(&connection.name, peer).into_iter().find(|old| {
+        old.phase == Phase::Established
+            && [old.path.peer, old.ike_path().peer].contains(&datagram.peer)
+            && old.inner_addresses.iter().any(|ip| requested.contains(ip))
+    })
 }
 
 /// Returns true if `other` was established after `attempt` started. The delayed or replayed IKE_AUTH of an abandoned
