@@ -112,6 +112,16 @@ pub const START_ROUNDS_MAX: u32 = 6;
 /// reconnect. Longer than three retransmissions take.
 pub const SIMULTANEOUS_START_MS: u64 = 10_000;
 
+/// The shortest authentication lifetime. A peer that announces less cannot make us reauthenticate more often.
+pub const AUTH_LIFETIME_MS_MIN: u64 = 10_000;
+
+/// The bounds of the margin, a tenth of the authentication lifetime, by which we reauthenticate early and delete late.
+pub const REAUTH_MARGIN_MS_MIN: u64 = 3_000;
+pub const REAUTH_MARGIN_MS_MAX: u64 = 600_000;
+
+/// How long the old IKE SA receives packets after our reauthentication.
+pub const REAUTH_OVERLAP_MS: u64 = 1_000;
+
 /// Additional local addresses announced to a peer.
 pub const ADDITIONAL_ADDRESSES_MAX: usize = 8;
 

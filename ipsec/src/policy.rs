@@ -79,6 +79,8 @@ pub struct Connection {
     pub dpd_ms: u64,
     /// Age at which we rekey the IKE SA; 0 disables it.
     pub rekey_ms: u64,
+    /// The time after which the initiator must authenticate again (RFC 4478); 0 disables it.
+    pub reauth_ms: u64,
     pub start: Start,
     pub children: Vec<Child>,
 }

@@ -7,7 +7,7 @@ use crate::wire::{Config, ConfigType, Delete, ExchangeType, NotifyType, Payloads
 use super::exchange::{Conclusion, OutgoingRequest, RequestOutcome, down_event};
 use super::rekey_ike::{new_sa_spis, rekeyed_event};
 use super::responder::configuration;
-use super::{Context, Endpoint, Event};
+use super::{Context, Endpoint, Event, reauth};
 
 impl Endpoint {
     //= IK-83
@@ -24,6 +24,7 @@ impl Endpoint {
         if auth_failed || payloads.deletes().any(|delete| *delete == Delete::Ike) {
             return handle_ike_delete(record, ctx);
         }
+        outcome.steps.extend(reauth::schedule(record, 0, payloads, ctx));
         let mut ours = Vec::new();
         for delete in payloads.deletes() {
             if let Delete::Esp(spis) = delete {

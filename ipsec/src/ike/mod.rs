@@ -20,7 +20,7 @@
 //! |---|---|
 //! | protected messages | `exchange` (window, dispatch), `fragments` (encryption, reassembly) |
 //! | negotiation | `negotiate`, `ke_retry`, `nat` |
-//! | keys and authentication | `keys`, `authentication`, `ppk` |
+//! | keys and authentication | `keys`, `authentication`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
 //! | locally triggered actions | `timeout`, `keepalive`, `terminate`, `unadmitted` |
 //! | reporting | `event` |
@@ -44,6 +44,7 @@ mod mobike;
 pub(crate) mod nat;
 mod negotiate;
 mod ppk;
+mod reauth;
 mod recovery;
 mod rekey_child;
 mod rekey_ike;

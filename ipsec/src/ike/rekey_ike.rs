@@ -284,6 +284,7 @@ fn successor_record(
         mobility: old.mobility.map(|it| Mobility { unverified: it.unverified.map(|_| MessageId(0)), ..it }),
         // The session is inherited together with the Child SAs.
         session: None,
+        auth_lifetime: old.auth_lifetime,
         follow_up: None,
         certified: old.certified.clone(),
         secrets: old.secrets.clone(),

@@ -37,8 +37,7 @@ impl Endpoint {
         ctx: &Context<'_>,
     ) -> Option<Action> {
         let sa = self.sas.get_mut(&record.spi)?;
-        let over = || sa.timers.session.is_some_and(|end| end <= ctx.now).then_some(CloseReason::Expired);
-        let why = sa.timers.close.or_else(over).filter(|_| record.phase == Phase::Established)?;
+        let why = sa.timers.close_reason(ctx.now).filter(|_| record.phase == Phase::Established)?;
         sa.busy = true;
         // Also close the IKE SA created by the peer's simultaneous rekey, or the peer would keep it.
         if let Some(new_sa) = colliding_ike_sa(record).and_then(|new_sa| self.sas.get_mut(&new_sa)) {

@@ -105,8 +105,7 @@ impl Endpoint {
             Phase::Replaced { .. } => passed(sa.timers.ike.leftover).then_some(CloseReason::Rekeyed),
             //= IK-72
             Phase::Established => {
-                let over = passed(sa.timers.ike.expiry) || passed(sa.timers.session);
-                sa.timers.close.or(over.then_some(CloseReason::Expired))
+                sa.timers.close_reason(now).or(passed(sa.timers.ike.expiry).then_some(CloseReason::Expired))
             }
         };
         if let Some(why) = close {

@@ -9,6 +9,7 @@
 //! | expiry (IKE, Child) | establishment; 10 % late | Delete | 2.8 |
 //! | rekey, expiry (Child SA of a client behind a NAT) | up to 5 % late, so that the client initiates; 20 % late | as above | 2.8 |
 //! | session | RADIUS authorization with a session timeout | Delete | RFC 2865, 5.27 |
+//! | authentication | IKE_AUTH, if it has a lifetime; see `reauth` | Delete | RFC 4478 |
 //! | follow-up | the peer's SA needs another key exchange | discard the state | RFC 9370, 2.2.4 |
 //! | leftover (IKE, Child) | replacement by a rekey | our Delete, if the peer sends none | 2.8 |
 
@@ -27,8 +28,8 @@ pub(super) struct Timers {
     pub last_activity: Millis,
     pub retransmit: Option<Retransmit>,
     pub ike: Lifetime,
-    /// The end of the user's RADIUS session.
-    pub session: Option<Millis>,
+    /// The end of the user's RADIUS session or of the authentication lifetime, whichever comes first.
+    pub end: Option<(Millis, CloseReason)>,
     /// The deadline for the peer's next IKE_FOLLOWUP_KE request.
     pub follow_up: Option<Millis>,
     /// Boxed, because a tree node has room for eleven values and most IKE SAs have one Child SA.
@@ -90,7 +91,7 @@ impl Timers {
             last_activity: ctx.now,
             retransmit: None,
             ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
-            session: None,
+            end: None,
             follow_up: None,
             children: BTreeMap::new(),
             commands: Vec::new(),
@@ -105,10 +106,13 @@ impl Timers {
     pub fn refresh(&mut self, record: &IkeRecord, ctx: &mut Context<'_>) {
         self.needs_routability_check = mobike::needs_routability_check(record);
         self.refresh_retransmit(record, ctx);
-        let until = record.session.as_ref().and_then(|session| session.until);
-        self.session = until
+        let session =
+            record.session.as_ref().and_then(|session| Some((session.until?, CloseReason::Expired)));
+        let authentication = record.auth_lifetime.map(|lifetime| (lifetime.until, CloseReason::AuthExpired));
+        let end = session.into_iter().chain(authentication).min();
+        self.end = end
             .filter(|_| record.phase == Phase::Established)
-            .map(|until| ctx.now.after(until.since(ctx.utc)));
+            .map(|(until, why)| (ctx.now.after(until.since(ctx.utc)), why));
         self.follow_up = record
             .follow_up
             .as_ref()
@@ -213,11 +217,17 @@ impl Timers {
         self.close.get_or_insert(why);
     }
 
+    /// Returns why the IKE SA must close now, even if a request is outstanding.
+    pub fn close_reason(&self, now: Millis) -> Option<CloseReason> {
+        self.close.or(self.end.filter(|(at, _)| *at <= now).map(|(_, why)| why))
+    }
+
     /// Returns the earliest deadline. An outstanding request blocks all others, because the window is one (IK-16).
     pub fn next(&self, connection: Option<&Connection>) -> Millis {
+        let end = self.end.map(|(at, _)| at);
         if let Some(retransmit) = &self.retransmit {
-            // The session timeout still applies.
-            return self.session.map_or(retransmit.at, |end| end.min(retransmit.at));
+            // The end of the session or of the authentication still applies.
+            return end.map_or(retransmit.at, |end| end.min(retransmit.at));
         }
         if self.close.is_some() || self.needs_routability_check || !self.commands.is_empty() {
             return Millis(0);
@@ -225,7 +235,7 @@ impl Timers {
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
         let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
-        let others = [self.ike.next(), self.session, self.follow_up, liveness];
+        let others = [self.ike.next(), end, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))
     }
 }

@@ -102,9 +102,9 @@ fn cause(why: CloseReason) -> u32 {
     const NAS_REQUEST: u32 = 10;
     const PORT_PREEMPTED: u32 = 13;
     match why {
-        CloseReason::PeerDeleted | CloseReason::Rekeyed => USER_REQUEST,
+        CloseReason::PeerDeleted | CloseReason::Rekeyed | CloseReason::Reauthenticated => USER_REQUEST,
         CloseReason::PeerSilent => LOST_CARRIER,
-        CloseReason::Expired => SESSION_TIMEOUT,
+        CloseReason::Expired | CloseReason::AuthExpired => SESSION_TIMEOUT,
         CloseReason::Terminated => ADMIN_RESET,
         // The last two apply only to locally initiated connections, which have no RADIUS session.
         CloseReason::Misbehaved | CloseReason::Refused | CloseReason::NotAuthentic => PORT_ERROR,

@@ -17,8 +17,8 @@ use crate::policy::Identity;
 use crate::types::{ChildSpi, Epoch, EspSeq, Incarnation, MessageId, Millis, Revision, Segment, Spi};
 
 use super::{
-    AwaitedFollowUp, Block, ChildPhase, ChildRecord, Claimed, CloseReason, IkeKeys, IkeRecord, Mobility,
-    Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Reply, Tombstone, UsedSecret,
+    AuthLifetime, AwaitedFollowUp, Block, ChildPhase, ChildRecord, Claimed, CloseReason, IkeKeys, IkeRecord,
+    Mobility, Outstanding, Path, PeerSupports, Phase, Purpose, Refusal, Reply, Tombstone, UsedSecret,
 };
 
 /// The ownership under which a command was proposed. Checked again when the command is applied (I6).
@@ -105,6 +105,8 @@ pub enum Step {
     SetMobility(Mobility),
     /// Sets the session's end time (UTC), as requested by the RADIUS server.
     LimitSession(Millis),
+    /// Sets the authentication lifetime of a connection that we initiated.
+    LimitAuth(AuthLifetime),
     /// Deletes the IKE SA and all its Child SAs.
     Remove {
         why: CloseReason,
@@ -210,6 +212,10 @@ impl Draft<'_> {
             }
             Step::SetMobility(mobility) => self.record()?.set_mobility(*mobility),
             Step::LimitSession(until) => self.record()?.limit_session(*until),
+            Step::LimitAuth(lifetime) => {
+                self.record()?.auth_lifetime = Some(*lifetime);
+                Ok(())
+            }
             Step::Remove { .. } => {
                 self.record()?;
                 self.writes.insert(self.change.spi, None);

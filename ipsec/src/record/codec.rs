@@ -123,6 +123,8 @@ numbered!(why_number, why_of, CloseReason {
     10 = CloseReason::NotAuthentic,
     11 = CloseReason::Revoked,
     12 = CloseReason::Distrusted,
+    13 = CloseReason::AuthExpired,
+    14 = CloseReason::Reauthenticated,
 });
 
 pub(crate) fn need<T>(field: Option<T>, what: &'static str) -> Result<T> {
@@ -383,6 +385,7 @@ impl From<&IkeRecord> for pb::Ike {
             non_first_fragments: record.peer_supports.non_first_fragments,
             mobility: record.mobility.as_ref().map(Into::into),
             session: record.session.as_ref().map(Into::into),
+            auth_lifetime: record.auth_lifetime.map(Into::into),
             follow_up: record.follow_up.as_deref().map(Into::into),
             fragmentation: record.peer_supports.fragmentation,
             certified: record.certified.as_ref().map(Into::into),
@@ -426,6 +429,7 @@ impl TryFrom<pb::Ike> for IkeRecord {
             synchronised: ike.synchronised.map(MessageId),
             mobility: ike.mobility.map(TryInto::try_into).transpose()?,
             session: ike.session.map(Into::into),
+            auth_lifetime: ike.auth_lifetime.map(Into::into),
             follow_up: ike.follow_up.map(|it| it.try_into().map(Box::new)).transpose()?,
             certified: ike.certified.map(TryInto::try_into).transpose()?,
             secrets,

@@ -10,6 +10,7 @@
 //!
 //! `codec` contains the protobuf encoding.
 
+mod auth_lifetime;
 mod certified;
 mod change;
 pub(crate) mod codec;
@@ -23,6 +24,7 @@ mod session;
 mod synchronised;
 mod used_secret;
 
+pub use auth_lifetime::AuthLifetime;
 pub use change::{Change, Guard, Step};
 pub use codec::DecodeError;
 pub use follow_up::{AgreedSa, AwaitedFollowUp, FollowUp, PendingSa, SharedSecrets};
@@ -93,6 +95,8 @@ pub struct IkeRecord {
     pub mobility: Option<Mobility>,
     /// The session of a user authorized by a RADIUS server.
     pub session: Option<Session>,
+    /// Set if either side requires reauthentication.
+    pub auth_lifetime: Option<AuthLifetime>,
     /// An SA requested by the peer that still needs additional key exchanges.
     pub follow_up: Option<Box<AwaitedFollowUp>>,
     /// The validated certification path, if the peer authenticated with a certificate.
@@ -206,6 +210,10 @@ pub enum CloseReason {
     Revoked = 11,
     /// The peer's certificate expired, or its CA is no longer trusted.
     Distrusted = 12,
+    /// It was not reauthenticated within its authentication lifetime.
+    AuthExpired = 13,
+    /// We reauthenticated, and the new IKE SA is in use.
+    Reauthenticated = 14,
 }
 
 /// An encoded response, from the IKE header on. Fragments are concatenated.

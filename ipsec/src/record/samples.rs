@@ -44,6 +44,7 @@ pub fn record(segment: u8) -> IkeRecord {
         peer_supports: PeerSupports { tfc_padding: true, ..PeerSupports::default() },
         mobility: None,
         session: None,
+        auth_lifetime: None,
         follow_up: None,
         certified: None,
         secrets: Vec::new(),

@@ -144,6 +144,7 @@ pub fn policy() -> Gateway {
             unique: Unique::Replace,
             dpd_ms: 30_000,
             rekey_ms: 0,
+            reauth_ms: 0,
             start: Start::None,
             children: vec![Child {
                 name: "net".into(),

@@ -30,7 +30,7 @@ pub struct Sites {
     pub paris: Lab,
     nat: bool,
     /// Drops all datagrams.
-    pub cut: bool,
+    cut: bool,
 }
 
 fn site(us: (&str, &str, &str), them: (&str, &str, &str), start: Start) -> Gateway {

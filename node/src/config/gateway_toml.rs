@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crypto::certificate::{Credential, TrustStore};
-use ipsec::limits::{DNS_SERVERS_MAX, SELECTORS_PER_SIDE};
+use ipsec::limits::{AUTH_LIFETIME_MS_MIN, DNS_SERVERS_MAX, SELECTORS_PER_SIDE};
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
     Auth, Child, Connection, Dialect, EspProposal, Gateway, IdPattern, Identity, IkeProposal, Network, Pool,
@@ -226,6 +226,8 @@ impl<'a> Compiler<'a> {
         }
         let rekey = table.duration_ms("rekey");
         self.at_least(&rekey, REKEY_MS_MIN, "rekey", "1m");
+        let reauth = if self.dialect >= Dialect::V2 { table.duration_ms("reauth") } else { None };
+        self.at_least(&reauth, AUTH_LIFETIME_MS_MIN, "reauth", "10s");
         let start = table.word("start", &STARTS, &[]);
         let mut starts = Vec::from_iter(start.as_ref().map(|start| (start.value, start.span.clone())));
 
@@ -275,6 +277,7 @@ impl<'a> Compiler<'a> {
             sizing,
             dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
             rekey_ms: rekey.map_or(IKE_REKEY_MS, |rekey| rekey.value),
+            reauth_ms: reauth.map_or(0, |reauth| reauth.value),
             start: start.as_ref().map_or(Start::None, |start| start.value),
             children,
         };

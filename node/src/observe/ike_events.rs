@@ -151,6 +151,8 @@ fn close_reason_text(why: CloseReason) -> &'static str {
         CloseReason::PeerSilent => "the peer does not answer",
         CloseReason::Superseded => "the peer has connected again",
         CloseReason::Expired => "reached its lifetime",
+        CloseReason::AuthExpired => "not reauthenticated in time",
+        CloseReason::Reauthenticated => "replaced by reauthentication",
         CloseReason::Unconfigured => "its connection was removed or no longer admits it",
         CloseReason::Misbehaved => "protocol violation by the peer",
         CloseReason::Refused => "refused by the peer",

@@ -60,6 +60,7 @@ pub(crate) fn established() -> IkeRecord {
         peer_supports: PeerSupports::default(),
         mobility: None,
         session: None,
+        auth_lifetime: None,
         follow_up: None,
         certified: None,
         secrets: Vec::new(),

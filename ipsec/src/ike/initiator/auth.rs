@@ -28,7 +28,7 @@ use crate::ike::responder::auth::peer_capabilities;
 use crate::ike::responder::half_open::Announced;
 use crate::ike::{
     Action, Context, Decision, Endpoint, Event, authentication, fragments, message_id_sync, negotiate, ppk,
-    sa,
+    reauth, sa,
 };
 
 /// The result of IKE_SA_INIT and of any IKE_INTERMEDIATE exchanges.
@@ -158,6 +158,7 @@ impl Endpoint {
             peer_supports: PeerSupports { fragmentation: announced.fragmentation, ..PeerSupports::default() },
             mobility: None,
             session: None,
+            auth_lifetime: None,
             follow_up: None,
             certified: None,
             secrets: Vec::new(),
@@ -218,6 +219,7 @@ impl Endpoint {
         }
         let record = &record;
         steps.push(Step::Authenticated(peer_capabilities(payloads, record.peer_supports.fragmentation)));
+        steps.extend(reauth::schedule(record, connection.reauth_ms, payloads, ctx));
         steps.extend(certified.map(|path| Step::Certified(Box::new(path))));
         let mut events = vec![Event::Up {
             ike: record.into(),

@@ -35,7 +35,7 @@ use crate::wire::{ExchangeType, NotifyType};
 use super::exchange::down_event;
 use super::initiator::init::Init;
 use super::initiator::intermediate::Intermediate;
-use super::{Action, Context, Endpoint, Event, ExchangeResult, SaCommand};
+use super::{Action, Context, Endpoint, Event, ExchangeResult, SaCommand, reauth};
 
 /// The reason for initiating a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +57,8 @@ struct Start {
     failures: u32,
     /// The time of the next check.
     at: Millis,
+    /// The last check found no IKE SA and no reason to initiate, so `at` is not a backoff.
+    idle: bool,
     /// The time at which the connection came up.
     up: Option<Millis>,
     attempt: Option<Attempt>,
@@ -85,7 +87,7 @@ impl Endpoint {
         let Some(start) = self.starts.0.get_mut(connection) else { return false };
         let Some(connection) = ctx.gateway.connection(connection) else { return false };
         let by_administrator = trigger == StartTrigger::Administrator;
-        let waits = start.failures > 0 && start.at != NEVER && start.at > ctx.now;
+        let waits = start.failures > 0 && !start.idle && start.at > ctx.now;
         if by_administrator || !waits && start.attempt.is_none() {
             let children = connection.children.iter();
             let children =
@@ -110,7 +112,7 @@ impl Endpoint {
 
     fn poll_start(&mut self, name: &str, ctx: &mut Context<'_>) -> Option<Action> {
         let start = self.starts.0.get_mut(name)?;
-        start.at = ctx.now.after(limits::START_POLL_INTERVAL_MS);
+        (start.idle, start.at) = (false, ctx.now.after(limits::START_POLL_INTERVAL_MS));
         let gateway = ctx.gateway;
         let connection = gateway.connection(name)?;
         let (address, peer_id) = connection.initiation_target().ok()?;
@@ -122,13 +124,18 @@ impl Endpoint {
         if matches!(start.attempt, Some(Attempt::Commit(..))) {
             return None;
         }
-        if !sas.is_empty() {
+        if !sas.iter().all(|sa| reauth::is_due(sa, ctx)) {
             // The peer may have initiated first.
             (start.attempt, start.resolving) = (None, None);
             // `recovery` replaces or ends a stale one.
             sas.retain(|sa| !ctx.view.is_stale_ike(sa.spi));
             start.lost_state |= sas.is_empty();
             return self.maintain(connection, &sas, ctx);
+        }
+        // Reauthenticate. The end of the old IKE SA neither counts as a failure nor cuts a backoff short.
+        for old in &sas {
+            start.wanted.extend(reauth::live_children(old).cloned());
+            start.up = None;
         }
         if start.attempt.is_some() {
             return self.repeat_request(name, ctx);
@@ -167,10 +174,10 @@ impl Endpoint {
         sas: &[Arc<IkeRecord>],
         ctx: &Context<'_>,
     ) -> Option<Action> {
-        if let Some((winner, loser)) = find_duplicates(connection, sas) {
-            return self.delete_duplicate(winner, loser, ctx);
+        if let Some((winner, loser)) = find_duplicates(connection, sas, ctx) {
+            return self.delete_duplicate(winner, loser, CloseReason::Superseded, ctx);
         }
-        let up = sas.iter().find(|sa| sa.phase == Phase::Established)?;
+        let up = sas.iter().find(|sa| sa.phase == Phase::Established && !reauth::is_due(sa, ctx))?;
         let start = self.starts.0.get_mut(&connection.name)?;
         start.lost_state = false;
         let age_ms = ctx.utc.since(up.established_at);
@@ -188,18 +195,19 @@ impl Endpoint {
         if ctx.now.since(since) >= limits::START_STABLE_MS {
             start.failures = 0;
         }
-        None
+        let old = reauth::replaced_by(up, sas, ctx)?;
+        self.delete_duplicate(up, old, CloseReason::Reauthenticated, ctx)
     }
 
-    /// Deletes the loser of two simultaneously initiated IKE SAs. It may belong to another node.
+    /// Deletes the loser of two simultaneously initiated IKE SAs, or a reauthenticated one. It may belong to another node.
     //= CL-46
     fn delete_duplicate(
         &mut self,
         winner: &Arc<IkeRecord>,
         loser: &Arc<IkeRecord>,
+        why: CloseReason,
         ctx: &Context<'_>,
     ) -> Option<Action> {
-        let why = CloseReason::Superseded;
         if let Some(sa) = self.sas.get_mut(&loser.spi) {
             sa.timers.close(why);
             sa.wake();
@@ -251,9 +259,10 @@ impl Endpoint {
 fn find_duplicates<'a>(
     connection: &Connection,
     sas: &'a [Arc<IkeRecord>],
+    ctx: &Context<'_>,
 ) -> Option<(&'a Arc<IkeRecord>, &'a Arc<IkeRecord>)> {
-    let initiated_by =
-        |side| sas.iter().filter(move |sa| sa.phase == Phase::Established && sa.initiator == side);
+    let current = || sas.iter().filter(|sa| sa.phase == Phase::Established && !reauth::is_due(sa, ctx));
+    let initiated_by = |side| current().filter(move |sa| sa.initiator == side);
     let (ours, theirs) = initiated_by(Side::Us).find_map(|ours| {
         let theirs = initiated_by(Side::Peer).find(|theirs| theirs.peer_id == ours.peer_id)?;
         Some((ours, theirs))
@@ -403,6 +412,7 @@ impl Default for Start {
             wanted: BTreeSet::new(),
             failures: 0,
             at: NEVER,
+            idle: false,
             up: None,
             attempt: None,
             resolving: None,
@@ -425,7 +435,7 @@ impl Start {
         }
         let due = !self.wanted.is_empty() || connection.starts_always();
         if !due {
-            self.at = NEVER;
+            (self.idle, self.at) = (true, reauth::next_check(connection, ctx.now).unwrap_or(NEVER));
         }
         due
     }

@@ -122,7 +122,7 @@ impl StaleIke {
     pub fn commit_at(&self, timers: &Timers) -> Millis {
         let at = match self.search.found || !self.ending && timers.close.is_some() {
             true => Millis(0),
-            false => timers.session.map_or(self.deadline, |end| end.min(self.deadline)),
+            false => timers.end.map_or(self.deadline, |(end, _)| end.min(self.deadline)),
         };
         at.max(self.not_before)
     }
@@ -199,8 +199,7 @@ impl Endpoint {
         }
         // In case the commit is refused.
         stale.not_before = ctx.now.after(RETRY_MS);
-        let session_over = timers.session.is_some_and(|end| end <= ctx.now);
-        let ordered = timers.close.or(session_over.then_some(CloseReason::Expired));
+        let ordered = timers.close_reason(ctx.now);
         let (floor, refused, late) =
             (stale.search.floor, stale.refusals >= IKE_REFUSALS_MAX, stale.deadline <= ctx.now);
         let give_up = |why, reason| (closing_steps(record, why), vec![failed(record, reason)]);

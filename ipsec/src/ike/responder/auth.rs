@@ -33,7 +33,7 @@ use crate::ike::initiator::may_be_simultaneous;
 use crate::ike::keys::Nonces;
 use crate::ike::{
     Action, Context, Decision, DropReason, Endpoint, Event, ExchangeResult, authentication, fragments,
-    message_id_sync, mobike,
+    message_id_sync, mobike, reauth,
 };
 
 impl Endpoint {
@@ -178,6 +178,8 @@ impl Endpoint {
         record.secrets = secrets_for(gateway, connection, &record, ppk_id.as_deref());
         let chosen = admitted.as_ref().map_or(&[][..], |it| &it.granted.addresses);
         let mut reply = auth_payloads.clone();
+        let (auth_lifetime, lifetime_notify) = reauth::require(connection, ctx.utc).unzip();
+        record.auth_lifetime = auth_lifetime;
 
         let nonces = (half_open.nonce_i.clone(), half_open.nonce_r.clone());
         let leases = lease(connection, &record.peer_id, (payloads.config(), chosen), &older, ctx);
@@ -229,7 +231,7 @@ impl Endpoint {
             let announced = mobike::announcements(datagram.local.ip(), &ctx.gateway.addresses);
             announced.into_iter().for_each(|notify| reply.push(notify));
         }
-        message_id_sync::announcements(payloads).for_each(|notify| reply.push(notify));
+        message_id_sync::announcements(payloads).chain(lifetime_notify).for_each(|notify| reply.push(notify));
         events.insert(
             1,
             Event::Up {
@@ -354,6 +356,7 @@ fn new_record(
             .has_notify(NotifyType::MOBIKE_SUPPORTED)
             .then_some(Mobility { path, unverified: None }),
         session: None,
+        auth_lifetime: None,
         follow_up: None,
         certified: None,
         secrets: Vec::new(),

@@ -69,6 +69,7 @@ impl From<&Step> for pb::Kind {
             Step::Moved(path) => pb::Kind::Moved(path.into()),
             Step::SetMobility(mobility) => pb::Kind::SetMobility(mobility.into()),
             Step::LimitSession(until) => pb::Kind::LimitSession(until.0),
+            Step::LimitAuth(lifetime) => pb::Kind::LimitAuth((*lifetime).into()),
             Step::Identified(peer) => pb::Kind::Identified(peer.into()),
             Step::Authenticated(supports) => pb::Kind::Authenticated((*supports).into()),
             Step::Await(awaited) => {
@@ -113,6 +114,7 @@ impl TryFrom<pb::Kind> for Step {
             pb::Kind::Moved(path) => Step::Moved(path.try_into()?),
             pb::Kind::SetMobility(mobility) => Step::SetMobility(mobility.try_into()?),
             pb::Kind::LimitSession(until) => Step::LimitSession(Millis(until)),
+            pb::Kind::LimitAuth(lifetime) => Step::LimitAuth(lifetime.into()),
             pb::Kind::Identified(peer) => Step::Identified(peer.try_into()?),
             pb::Kind::Authenticated(supports) => Step::Authenticated(supports.into()),
             pb::Kind::Await(it) => {

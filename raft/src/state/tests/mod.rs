@@ -268,6 +268,7 @@ fn record(spi: Spi, peer: &str, addresses: &[&str]) -> IkeRecord {
         peer_supports: PeerSupports::default(),
         mobility: None,
         session: None,
+        auth_lifetime: None,
         follow_up: None,
         certified: None,
         secrets: Vec::new(),

@@ -21,3 +21,13 @@ fn start_of_a_child_needs_dialect_2_and_a_target() {
     let errors = diagnose_v2(&toml.replace("address = \"198.51.100.40\", ", ""));
     assert!(errors[0].starts_with("7:") && errors[0].contains("cannot be initiated"), "{errors:?}");
 }
+
+#[test]
+fn reauth_needs_dialect_2_and_has_a_minimum() {
+    let with = |time: &str| SITE.replace("local  =", &format!("reauth = \"{time}\"\nlocal  ="));
+    let reauth_ms =
+        |toml: &str| compile(&source(toml).with_dialect(Dialect::V2), 1).unwrap().connections[0].reauth_ms;
+    assert_eq!([SITE, &with("0s"), &with("24h")].map(reauth_ms), [0, 0, 86_400_000]);
+    assert!(diagnose(&with("24h"))[0].contains("unknown"));
+    assert!(diagnose_v2(&with("9s"))[0].ends_with("reauth is too small"));
+}

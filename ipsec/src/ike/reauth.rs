@@ -1,0 +1,90 @@
+//! The authentication lifetime and reauthentication (RFC 4478; RFC 7296, 2.8.3).
+//!
+//! ```text
+//!   responder   AUTH_LIFETIME in IKE_AUTH ─────────────────────── lifetime ── margin ─> Delete
+//!   initiator   the shorter of `reauth` and AUTH_LIFETIME ── margin before the end: new IKE SA,
+//!               its Child SAs, then the Delete of the old one
+//! ```
+//!
+//! The deadlines are in the record, so rekeys and takeovers do not move them.
+
+use std::sync::Arc;
+
+use crate::limits::{AUTH_LIFETIME_MS_MIN, REAUTH_MARGIN_MS_MAX, REAUTH_MARGIN_MS_MIN, REAUTH_OVERLAP_MS};
+use crate::policy::{Connection, Dialect};
+use crate::record::{AuthLifetime, ChildPhase, IkeRecord, Phase, Step};
+use crate::types::{Millis, Segment};
+use crate::wire::{Notify, NotifyType, Payloads};
+
+use super::Context;
+
+/// Returns the lifetime of a peer-initiated IKE SA and the notify that announces it, if `connection` has `reauth`.
+pub(super) fn require(connection: &Connection, utc: Millis) -> Option<(AuthLifetime, Notify)> {
+    let lifetime_ms = Some(connection.reauth_ms).filter(|ms| *ms > 0)?;
+    let seconds = u32::try_from(lifetime_ms / 1_000).unwrap_or(u32::MAX);
+    let (end, margin_ms) = (utc.after(lifetime_ms), margin_ms(lifetime_ms));
+    // Many gateways ignore the notify. Where we can initiate, we then reauthenticate in their place.
+    let renew_at = connection.initiation_target().is_ok().then(|| end.after(margin_ms / 4));
+    let until = end.after(margin_ms);
+    Some((AuthLifetime { until, renew_at }, Notify::new(NotifyType::AUTH_LIFETIME, seconds.to_be_bytes())))
+}
+
+/// Schedules our reauthentication by the shorter of `own_ms` (0: none) and any AUTH_LIFETIME in `payloads`. Returns
+/// `None` unless that shortens the lifetime of an IKE SA that we can initiate again.
+pub(super) fn schedule(
+    record: &IkeRecord,
+    own_ms: u64,
+    payloads: &Payloads,
+    ctx: &Context<'_>,
+) -> Option<Step> {
+    let seconds =
+        payloads.notify(NotifyType::AUTH_LIFETIME).and_then(|it| it.data.as_slice().try_into().ok());
+    let theirs = seconds.map(|seconds| u64::from(u32::from_be_bytes(seconds)) * 1_000);
+    let lifetime_ms =
+        theirs.into_iter().chain((own_ms > 0).then_some(own_ms)).min()?.max(AUTH_LIFETIME_MS_MIN);
+    ctx.gateway.connection(&record.connection)?.initiation_target().ok()?;
+    // Nodes of cluster version 1 cannot store the lifetime.
+    if ctx.gateway.dialect < Dialect::V2 || record.segment() != Segment::of_connection(&record.connection) {
+        return None;
+    }
+    let margin_ms = margin_ms(lifetime_ms);
+    // The SPI is random, so connections that started together do not reauthenticate together.
+    let jitter_ms = record.spi.0 % (margin_ms / 2);
+    let renew_at = Some(ctx.utc.after(lifetime_ms - margin_ms - jitter_ms));
+    let until = ctx.utc.after(lifetime_ms).after(margin_ms);
+    let shortens = record.auth_lifetime.is_none_or(|before| until < before.until);
+    shortens.then_some(Step::LimitAuth(AuthLifetime { until, renew_at }))
+}
+
+/// Returns true if we should replace this IKE SA by a newly authenticated one.
+pub(super) fn is_due(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    let renew_at = record.auth_lifetime.and_then(|lifetime| lifetime.renew_at);
+    renew_at.is_some_and(|at| at <= ctx.utc)
+        && record.phase == Phase::Established
+        && !ctx.view.is_stale_ike(record.spi)
+}
+
+/// Returns the names of the Child SAs that the replacement of `record` must have.
+pub(super) fn live_children(record: &IkeRecord) -> impl Iterator<Item = &String> {
+    record.children.iter().filter(|child| child.phase == ChildPhase::Live).map(|child| &child.name)
+}
+
+/// Returns one of `sas` that `new` has replaced. One with a child that `new` lacks stays until its lifetime ends.
+pub(super) fn replaced_by<'a>(
+    new: &IkeRecord,
+    sas: &'a [Arc<IkeRecord>],
+    ctx: &Context<'_>,
+) -> Option<&'a Arc<IkeRecord>> {
+    let recreated = |name: &String| live_children(new).any(|other| other == name);
+    let overlapped = ctx.utc.since(new.established_at) >= REAUTH_OVERLAP_MS;
+    sas.iter().find(|old| overlapped && is_due(old, ctx) && live_children(old).all(recreated))
+}
+
+/// Returns when to look again for a peer-initiated IKE SA that is due. No change in another segment tells us of it.
+pub(super) fn next_check(connection: &Connection, now: Millis) -> Option<Millis> {
+    (connection.reauth_ms > 0).then(|| now.after(margin_ms(connection.reauth_ms) / 3))
+}
+
+fn margin_ms(lifetime_ms: u64) -> u64 {
+    (lifetime_ms / 10).clamp(REAUTH_MARGIN_MS_MIN, REAUTH_MARGIN_MS_MAX)
+}

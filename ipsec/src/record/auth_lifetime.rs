@@ -1,0 +1,53 @@
+//! The time for which the authentication of an IKE SA is valid (RFC 4478).
+
+use crate::types::Millis;
+
+use super::codec::pb;
+
+/// The deadlines of one authentication, in UTC. A rekey authenticates neither side, so the new IKE SA inherits them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AuthLifetime {
+    /// The time at which the IKE SA is deleted.
+    pub until: Millis,
+    /// The time at which we reauthenticate. `None` if only the peer can initiate the connection.
+    pub renew_at: Option<Millis>,
+}
+
+impl From<AuthLifetime> for pb::AuthLifetime {
+    fn from(it: AuthLifetime) -> Self {
+        pb::AuthLifetime { until: it.until.0, renew_at: it.renew_at.map(|at| at.0) }
+    }
+}
+
+impl From<pb::AuthLifetime> for AuthLifetime {
+    fn from(it: pb::AuthLifetime) -> Self {
+        AuthLifetime { until: Millis(it.until), renew_at: it.renew_at.map(Millis) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+    use crate::record::{Change, CloseReason, Guard, IkeRecord, Phase, Step, samples};
+    use crate::types::{Epoch, Incarnation, Revision, Segment};
+
+    #[test]
+    fn golden_auth_lifetime() {
+        let auth_lifetime = Some(AuthLifetime { until: Millis(900), renew_at: None });
+        let record = IkeRecord { auth_lifetime, ..samples::record(7) };
+        let change = Change {
+            guard: Guard { segment: Segment(7), epoch: Epoch(3), incarnation: Incarnation(9) },
+            spi: record.spi,
+            revision: Revision(7),
+            at: Millis(77),
+            steps: vec![
+                Step::Establish(Box::new(record)),
+                Step::LimitAuth(AuthLifetime { until: Millis(800), renew_at: Some(Millis(700)) }),
+                Step::SetPhase(Phase::Closing { why: CloseReason::Reauthenticated }),
+                Step::Remove { why: CloseReason::AuthExpired },
+            ],
+        };
+        assert_eq!(Change::decode(&golden::same("auth-lifetime.v2.bin", &change.encode())), Ok(change));
+    }
+}
