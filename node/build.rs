@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "load.proto",
         "mac_addresses.proto",
         "migration.proto",
+        "routed.proto",
         "session_timeout.proto",
         "silence.proto",
         "stats.proto",

@@ -101,7 +101,16 @@ pub fn inbound(data: &[u8]) {
     let (ike, child, path) = (record.spi, record.children[0].clone(), record.path);
     let (mut table, replay, stats) = (Table::new(), Replay::Fresh, Default::default());
     table.serve(ike.segment(), Epoch(1)).expect("the first epoch");
-    let install = Install { ike, child, path, rekey_octets: 0, sizing: Default::default(), replay, stats };
+    let install = Install {
+        ike,
+        child,
+        path,
+        routing: Default::default(),
+        rekey_octets: 0,
+        sizing: Default::default(),
+        replay,
+        stats,
+    };
     table.install(install, &mut world.rng).expect("the Child SA is in this segment");
     let mut sources = |mut packet: Vec<u8>, tos: u8| {
         let arrivals = [Arrival { range: 0..packet.len(), peer: path.peer, tos }];

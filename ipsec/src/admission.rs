@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use crypto::certificate::ChainError;
 
-use crate::policy::{Auth, Connection, Gateway, SecretKind, Selector};
+use crate::policy::{Auth, Connection, Gateway, Routing, SecretKind, Selector};
 use crate::record::{ChildPhase, ChildRecord, CloseReason, IkeRecord, Phase, UsedSecret};
 use crate::types::{ChildSpi, Millis};
 
@@ -100,16 +100,29 @@ pub fn restricted(
     let Some(policy) = connection.children.iter().find(|policy| policy.name == child.name) else {
         return Some(Default::default());
     };
-    let dynamic = dynamic(record, &record.inner_addresses);
-    let remote = if policy.remote_ts.is_empty() { &dynamic } else { &policy.remote_ts };
+    let local = &*policy.local_selectors(&[record.path.local.ip()]);
+    let remote = &*policy.remote_selectors(&peer_addresses(record, &record.inner_addresses));
     let within = |used: &[Selector], allowed| used.iter().all(|selector| is_covered(selector, allowed));
-    if within(&child.local_ts, &policy.local_ts) && within(&child.remote_ts, remote) {
+    if within(&child.local_ts, local) && within(&child.remote_ts, remote) {
         return None;
     }
     let common = |used: &[Selector], allowed: &[Selector]| {
         used.iter().flat_map(|used| allowed.iter().filter_map(|allowed| used.intersect(allowed))).collect()
     };
-    Some((common(&child.local_ts, &policy.local_ts), common(&child.remote_ts, remote)))
+    Some((common(&child.local_ts, local), common(&child.remote_ts, remote)))
+}
+
+/// Returns the routing of a Child SA of `record` whose child has the `configured` one. Leased addresses are always
+/// routed, and an IKE SA that is being deleted ranks behind all others.
+pub fn routing(configured: Option<&Routing>, record: &IkeRecord) -> Routing {
+    let mut routing = configured.cloned().unwrap_or_default();
+    if let Some(routes) = &mut routing.routes {
+        routes.extend(record.inner_addresses.iter().filter_map(|&ip| Selector::host(ip).as_network()));
+    }
+    if matches!(record.phase, Phase::Closing { .. }) {
+        routing.priority = u32::MAX;
+    }
+    routing
 }
 
 /// Returns true if `record` was authenticated with a secret of `old` whose value differs in `new`.
@@ -138,13 +151,9 @@ pub(crate) fn secrets_for(
     wanted.filter_map(|(kind, id)| UsedSecret::select(gateway, kind, &record.peer_id, id)).collect()
 }
 
-/// Returns the remote selectors of a child without `remote_ts`: the leased addresses, or else the peer's outer address.
-pub(crate) fn dynamic(record: &IkeRecord, inner_addresses: &[IpAddr]) -> Vec<Selector> {
-    if inner_addresses.is_empty() {
-        vec![Selector::host(record.path.peer.ip().to_canonical())]
-    } else {
-        inner_addresses.iter().map(|&ip| Selector::host(ip)).collect()
-    }
+/// Returns the addresses for which a `dynamic` remote selector stands: the leased ones, or else the peer's outer address.
+pub(crate) fn peer_addresses(record: &IkeRecord, leases: &[IpAddr]) -> Vec<IpAddr> {
+    if leases.is_empty() { vec![record.path.peer.ip().to_canonical()] } else { leases.to_vec() }
 }
 
 fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial> {

@@ -6,6 +6,7 @@ mod additional;
 mod identity;
 mod ppk;
 mod remote_address;
+mod routing;
 mod sizing;
 pub mod suites;
 
@@ -13,6 +14,7 @@ pub use additional::AdditionalKe;
 pub use identity::{IdKind, IdPattern, Identity};
 pub use ppk::Ppk;
 pub use remote_address::{PeerAddress, PeerName, RemoteAddress};
+pub use routing::{Dynamic, Routing};
 pub use sizing::Sizing;
 
 use std::net::{IpAddr, SocketAddr};
@@ -90,8 +92,10 @@ pub struct Connection {
 pub struct Child {
     pub name: String,
     pub local_ts: Vec<Selector>,
-    /// If empty, the addresses leased to the peer from the pool ("dynamic").
+    /// If empty and without dynamic entries, all of the peer's leased addresses, or else its outer address.
     pub remote_ts: Vec<Selector>,
+    pub dynamic: Dynamic,
+    pub routing: Routing,
     pub esp: Vec<EspProposal>,
     pub rekey_after_ms: u64,
     pub rekey_bytes: u64,

@@ -401,6 +401,7 @@ fn esp_is_accepted_with_and_without_udp() {
         ike: record.spi,
         child,
         path: record.path,
+        routing: Default::default(),
         rekey_octets: 0,
         sizing: Default::default(),
         replay: Replay::Fresh,

@@ -3,6 +3,7 @@
 //! The inbound key and replay window exist from the start. The outbound key and sequence numbers exist only once a
 //! block is granted to the served epoch; the key is created once per epoch.
 
+use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
@@ -271,9 +272,9 @@ impl Child {
         !matches!(self.installed.child.phase, ChildPhase::Closing { .. }) && self.reported != Age::Hard
     }
 
-    /// Returns a sort key that is greater for newer Child SAs.
-    pub(super) fn recency(&self) -> (Millis, u64) {
-        (self.installed.child.established_at, self.order)
+    /// Returns a sort key that is greater for a lower priority value, and then for newer Child SAs.
+    pub(super) fn preference(&self) -> (Reverse<u32>, Millis, u64) {
+        (Reverse(self.installed.routing.priority), self.installed.child.established_at, self.order)
     }
 
     /// Checks the limits against `octets` in one direction and sequence number `number`, and reports each transition

@@ -10,8 +10,10 @@
 //! known Child SA keeps the key and its counter; a removed one gets no new key in the same epoch.
 //!
 //! Make before break (RFC 7296, 2.8): a peer-initiated Child SA is used for sending once the peer has sent on it, or
-//! once the SA that it replaces is gone. Among the usable Child SAs that select a packet, the newest is chosen.
+//! once the SA that it replaces is gone. Among the usable Child SAs with the longest route to a packet, the newest
+//! of those with the lowest priority value is chosen.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use super::routes::Routes;
 use super::selectors::Selectors;
 use super::{DropReason, Drops, Flow};
 use crate::policy::Sizing;
+use crate::policy::{Routing, Selector};
 use crate::record::{Block, ChildRecord, Path, Side};
 use crate::types::{ChildSpi, Epoch, EspSeq, Millis, Segment, Spi};
 
@@ -52,6 +55,7 @@ pub struct Install {
     /// The IKE SA that it currently belongs to.
     pub ike: Spi,
     pub child: ChildRecord,
+    pub routing: Routing,
     pub path: Path,
     /// The bytes in one direction after which a rekey is requested; 0 applies only the suite's own limit.
     pub rekey_octets: u64,
@@ -60,6 +64,13 @@ pub struct Install {
     pub replay: Replay,
     /// Counters shared with other threads.
     pub stats: Arc<ChildStats>,
+}
+
+impl Install {
+    /// Returns the destinations that are sent into the Child SA.
+    pub fn destinations(&self) -> Cow<'_, [Selector]> {
+        self.routing.destinations(&self.child.remote_ts)
+    }
 }
 
 /// The initial replay window of a Child SA.
@@ -335,7 +346,7 @@ impl Table {
         self.events.drain(..)
     }
 
-    /// Selects the Child SA for an outbound packet: the longest prefix, then the newest usable SA.
+    /// Selects the Child SA for an outbound packet: the longest prefix, then the priority, then the newest usable SA.
     //= ES-16
     pub fn select(&self, flow: &Flow) -> Result<ChildIndex, DropReason> {
         let mut reason = DropReason::NoPolicy;
@@ -348,7 +359,7 @@ impl Table {
                     Err(_) => {}
                     Ok(()) if child.reported == Age::Hard => reason = DropReason::Expired,
                     Ok(()) if !self.may_send_on(child) => {}
-                    Ok(()) if best.is_some_and(|(other, _)| other.recency() > child.recency()) => {}
+                    Ok(()) if best.is_some_and(|(other, _)| other.preference() > child.preference()) => {}
                     Ok(()) => best = Some((child, index)),
                 }
             }
@@ -382,7 +393,7 @@ impl Table {
     fn take(&mut self, spi_in: ChildSpi) -> Result<Box<Child>, TableError> {
         let index = self.by_spi.remove(&spi_in.0).ok_or(TableError::Unknown)?;
         let child = self.children[index.0 as usize].take().ok_or(TableError::Unknown)?;
-        for selector in &child.installed.child.remote_ts {
+        for selector in child.installed.destinations().iter() {
             self.routes.remove(selector, index);
         }
         self.by_ike.remove(&(spi_in.segment(), child.ike, spi_in));
@@ -416,7 +427,7 @@ impl Table {
         if index.0 as usize == self.children.len() {
             self.children.push(None);
         }
-        for selector in &child.installed.child.remote_ts {
+        for selector in child.installed.destinations().iter() {
             self.routes.insert(selector, index);
         }
         self.by_spi.insert(child.spi_in.0, index);
@@ -426,11 +437,12 @@ impl Table {
 
     fn update(&mut self, index: ChildIndex, install: Install) {
         let Some(child) = self.children.get_mut(index.0 as usize).and_then(Option::as_mut) else { return };
-        if child.installed.child.remote_ts != install.child.remote_ts {
-            for selector in &child.installed.child.remote_ts {
+        let (before, after) = (child.installed.destinations(), install.destinations());
+        if before != after {
+            for selector in before.iter() {
                 self.routes.remove(selector, index);
             }
-            for selector in &install.child.remote_ts {
+            for selector in after.iter() {
                 self.routes.insert(selector, index);
             }
         }

@@ -12,14 +12,15 @@
 //! | any of these | the same, already in its additional key exchanges | TEMPORARY_FAILURE | KE-8 |
 //! | Child SA rekey | unknown Child SA | CHILD_SA_NOT_FOUND | IK-76 |
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use crypto::Secret;
 use crypto::kex::{Group, PrivateKey};
 
-use crate::admission::dynamic;
+use crate::admission::peer_addresses;
 use crate::limits;
-use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Selector};
+use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, Selector};
 use crate::record::{
     AgreedSa, Block, ChildKeys, ChildPhase, ChildRecord, Claimed, EspSuite, IkeRecord, NewChild, PendingSa,
     Phase, Purpose, SharedSecrets, Side,
@@ -40,7 +41,7 @@ const SPI_DRAWS: usize = 16;
 pub(super) struct ChildRequest<'a> {
     pub payloads: &'a Payloads,
     pub nonces: Nonces<'a>,
-    /// The remote selectors to use if the policy has no `remote_ts`.
+    /// The leased addresses, for which a `dynamic` remote selector stands.
     pub inner_addresses: &'a [IpAddr],
     /// True in CREATE_CHILD_SA, which may carry a key exchange and whose response includes our nonce.
     pub create_child_sa: bool,
@@ -152,8 +153,15 @@ impl Endpoint {
         let agreed = match request.replaces {
             Some(old) => agree_rekey(connection, old, offer, ts_i, ts_r, request.create_child_sa)?,
             None => {
-                let dynamic = dynamic(record, request.inner_addresses);
-                agree_new(connection, offer, ts_i, ts_r, &dynamic, request.create_child_sa)?
+                let peer = dynamic_addresses(ctx.gateway, connection, record, request);
+                agree_new(
+                    connection,
+                    offer,
+                    ts_i,
+                    ts_r,
+                    (record.path.local.ip(), &peer),
+                    request.create_child_sa,
+                )?
             }
         };
         let exchange = match agreed.suite.group {
@@ -232,21 +240,21 @@ pub(super) struct RequestedChild<'a> {
     pub spi_in: ChildSpi,
     pub private: Option<&'a (Group, Secret)>,
     pub additional: AdditionalKe,
-    pub local_ts: &'a [Selector],
-    pub remote_ts: &'a [Selector],
+    pub local_ts: Cow<'a, [Selector]>,
+    pub remote_ts: Cow<'a, [Selector]>,
     pub replaces: Option<ChildSpi>,
 }
 
 impl<'a> RequestedChild<'a> {
     /// Describes a request for a new Child SA with the selectors of `policy`.
-    pub fn new(requested: &'a NewChild, policy: &'a Child) -> RequestedChild<'a> {
+    pub fn new(requested: &'a NewChild, policy: &'a Child, record: &IkeRecord) -> RequestedChild<'a> {
         RequestedChild {
             name: &requested.name,
             spi_in: requested.spi_in,
             private: requested.private.as_ref(),
             additional: requested.additional,
-            local_ts: &policy.local_ts,
-            remote_ts: &policy.remote_ts,
+            local_ts: policy.local_selectors(&[record.path.local.ip()]),
+            remote_ts: policy.remote_selectors(&[record.path.peer.ip()]),
             replaces: None,
         }
     }
@@ -275,8 +283,8 @@ pub(super) fn child_from_response(
         }
         (Some(_), _) => return None,
     };
-    let local_ts = negotiate::narrow(payloads.ts_i()?, requested.local_ts);
-    let remote_ts = negotiate::narrow(payloads.ts_r()?, requested.remote_ts);
+    let local_ts = negotiate::narrow(payloads.ts_i()?, &requested.local_ts);
+    let remote_ts = negotiate::narrow(payloads.ts_r()?, &requested.remote_ts);
     if answer.accepted().is_none() || local_ts.is_empty() || remote_ts.is_empty() {
         return None;
     }
@@ -319,12 +327,31 @@ fn with_leases(requested: &Ts, leased: &[IpAddr]) -> Ts {
     Ts::new(requested.selectors.iter().map(resolve).collect())
 }
 
+/// Returns the addresses that a peer may select as its own in a new Child SA. An outer address that the configuration
+/// does not list gets a route, so it must be proven to be the peer's, and must not belong to another tunnel.
+fn dynamic_addresses(
+    gateway: &Gateway,
+    connection: &Connection,
+    record: &IkeRecord,
+    request: &ChildRequest<'_>,
+) -> Vec<IpAddr> {
+    let mut addresses = peer_addresses(record, request.inner_addresses);
+    if connection.routes_unknown_peers(gateway.dialect) {
+        // Without MOBIKE the path follows a NAT mapping to any source address, with no check of the return path.
+        let may_have_moved =
+            request.create_child_sa && record.mobility.is_none() && record.path.peer_behind_nat;
+        let is_proven = !may_have_moved || record.selects_outer_address();
+        addresses.retain(|&peer| is_proven && !gateway.routes_elsewhere(peer, &connection.name));
+    }
+    addresses
+}
+
 fn agree_new(
     connection: &Connection,
     offer: &Sa,
     ts_i: &Ts,
     ts_r: &Ts,
-    dynamic: &[Selector],
+    dynamic: (IpAddr, &[IpAddr]),
     with_group: bool,
 ) -> Result<ChildAgreement, Notify> {
     match negotiate::child(connection, offer, ts_i, ts_r, dynamic, with_group) {

@@ -241,19 +241,19 @@ pub(super) enum ChildMismatch {
 }
 
 /// Selects the first configured child whose selectors and proposals match the offer. `with_group` means that the
-/// exchange may carry a key exchange (CREATE_CHILD_SA). `dynamic` is used if the policy has no `remote_ts`.
+/// exchange may carry a key exchange (CREATE_CHILD_SA). Dynamic selectors stand for `service` and `peer`.
 pub(super) fn child<'a>(
     connection: &'a Connection,
     offer: &Sa,
     ts_peer: &Ts,
     ts_ours: &Ts,
-    dynamic: &[Selector],
+    (service, peer): (IpAddr, &[IpAddr]),
     with_group: bool,
 ) -> Result<ChildChoice<'a>, ChildMismatch> {
     let mut selectors_matched = false;
     for policy in &connection.children {
-        let remote = if policy.remote_ts.is_empty() { dynamic } else { &policy.remote_ts };
-        let (local_ts, remote_ts) = (narrow(ts_ours, &policy.local_ts), narrow(ts_peer, remote));
+        let (local, remote) = (policy.local_selectors(&[service]), policy.remote_selectors(peer));
+        let (local_ts, remote_ts) = (narrow(ts_ours, &local), narrow(ts_peer, &remote));
         if local_ts.is_empty() || remote_ts.is_empty() {
             continue;
         }

@@ -237,8 +237,8 @@ fn sa_from_response(
         spi_in: rekey.new_spi_in,
         private: rekey.private.as_ref(),
         additional: rekey.additional,
-        local_ts: &model.local_ts,
-        remote_ts: &model.remote_ts,
+        local_ts: model.local_ts.as_slice().into(),
+        remote_ts: model.remote_ts.as_slice().into(),
         replaces: old.map(|old| old.spi_in),
     };
     child_from_response(record, &requested, nonces, payloads, ctx)

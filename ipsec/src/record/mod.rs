@@ -409,6 +409,13 @@ impl IkeRecord {
         self.mobility.map_or(self.path, |mobility| mobility.path)
     }
 
+    /// Returns true if a Child SA has exactly the peer's outer address as a remote selector.
+    pub fn selects_outer_address(&self) -> bool {
+        let peer = self.path.peer.ip().to_canonical();
+        let mut remote = self.children.iter().flat_map(|child| &child.remote_ts);
+        remote.any(|selector| selector.start == peer && selector.end == peer)
+    }
+
     pub fn child(&self, spi_in: ChildSpi) -> Option<&ChildRecord> {
         self.children.iter().find(|child| child.spi_in == spi_in)
     }

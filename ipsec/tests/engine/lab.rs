@@ -150,6 +150,8 @@ pub fn policy() -> Gateway {
                 name: "net".into(),
                 local_ts: vec![Selector::network(net("10.10.0.0/24"))],
                 remote_ts: vec![],
+                dynamic: Default::default(),
+                routing: Default::default(),
                 esp: vec![esp(None)],
                 rekey_after_ms: 0,
                 rekey_bytes: 0,

@@ -205,6 +205,7 @@ fn install(record: &IkeRecord) -> Result<Table, String> {
         ike: record.spi,
         child: ChildRecord { block, ..child.clone() },
         path: record.path,
+        routing: Default::default(),
         rekey_octets: 0,
         sizing: Default::default(),
         replay: Replay::Fresh,

@@ -45,9 +45,11 @@ pub enum Method {
     MacAddresses = 11,
     /// Asks a witness whether a node is silent there too (`failover::witness`).
     Silence = 12,
+    /// Waits for a node's routes to connected peers (`segment::peer_routes`).
+    Routed = 13,
 }
 
-const METHOD_SLOTS: usize = 13;
+const METHOD_SLOTS: usize = 14;
 
 /// Sends a request to another node and returns its response.
 pub trait RpcTransport: Send + Sync {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crypto::certificate::{Credential, TrustStore};
-use ipsec::limits::{AUTH_LIFETIME_MS_MIN, DNS_SERVERS_MAX, SELECTORS_PER_SIDE};
+use ipsec::limits::{AUTH_LIFETIME_MS_MIN, DNS_SERVERS_MAX};
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
     Auth, Child, Connection, Dialect, EspProposal, Gateway, IdPattern, Identity, IkeProposal, Network, Pool,
@@ -25,6 +25,7 @@ use super::{networks, suites};
 use crate::error::UserError;
 use certificates::Trust;
 use secrets::Secrets;
+use selectors::Traffic;
 
 mod certificates;
 mod domains;
@@ -33,6 +34,7 @@ mod ppk;
 mod radius;
 mod remote_address;
 mod secrets;
+mod selectors;
 mod sizing;
 
 /// The file format version.
@@ -393,40 +395,17 @@ impl<'a> Compiler<'a> {
     }
 
     fn child(&self, name: String, mut table: Reader<'a, '_>, has_pool: bool) -> Option<Child> {
-        if !table.has("local_ts") || table.is_empty_list("local_ts") {
-            table.missing("local_ts", "local_ts = [\"10.10.0.0/24\"]");
-        }
-        let local_ts = table.list("local_ts", networks::selector).unwrap_or_default();
-        let given = table.has("remote_ts");
-        let remote_ts = table.list("remote_ts", networks::selector).unwrap_or_default();
-        for (key, list) in [("local_ts", &local_ts), ("remote_ts", &remote_ts)] {
-            self.at_most(
-                list,
-                SELECTORS_PER_SIDE,
-                key,
-                "merge adjacent networks, or split them over several children",
-            );
-        }
-        remote_ts.iter().for_each(|at| self.routable(&at.value, &at.span));
-        if !given && !has_pool {
-            self.notes.add(
-                Diagnostic::error(
-                    Code::Missing,
-                    table.span.clone(),
-                    format!("{} has no remote_ts, and its connection has no pool", table.path),
-                )
-                .help("add  remote_ts = [\"10.20.0.0/16\"], or a pool to use the client's assigned address"),
-            );
-        }
+        let Traffic { local_ts, remote_ts, dynamic, routing } = self.traffic(&mut table, has_pool);
         let esp = self.proposals(&mut table, "esp", suites::esp, modern_esp, EspProposal::is_legacy);
         let (rekey_after_ms, rekey_bytes) = self.child_rekey(&mut table);
         let strict = table.word("replay", &[("bounded", false), ("strict", true)], &[]);
         table.finish();
-        let values = |list: Vec<Located<Selector>>| list.into_iter().map(|at| at.value).collect();
         Some(Child {
             name,
-            local_ts: values(local_ts),
-            remote_ts: values(remote_ts),
+            local_ts,
+            remote_ts,
+            dynamic,
+            routing,
             esp,
             rekey_after_ms,
             rekey_bytes,

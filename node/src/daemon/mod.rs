@@ -199,6 +199,7 @@ async fn run_daemon(
     let stop = || daemon.stop.subscribe();
     if let Some((forwarder, (steering, routes))) = forwarder.zip(steering) {
         let context = forwarding::ForwardingContext {
+            gateway: daemon.gateway.clone(),
             member: daemon.member.clone(),
             rpc: daemon.rpc.clone(),
             worker: daemon.worker.clone(),
@@ -365,7 +366,14 @@ impl Daemon {
             actor::spawn_critical(
                 "filter-sync",
                 stop(),
-                filter_sync::run(filter, member(), gateway(), observe(), filter_requests),
+                filter_sync::run(
+                    filter,
+                    worker().directory().clone(),
+                    member(),
+                    gateway(),
+                    observe(),
+                    filter_requests,
+                ),
             );
         }
         let datapath = worker();
@@ -377,6 +385,7 @@ impl Daemon {
         let host = host::HostMonitor::new(reconciler, links);
         actor::spawn_critical("carrier", stop(), carrier::watch(host.impaired(), member(), gateway()));
         let context = SteeringContext {
+            rpc: self.rpc.clone(),
             member: member(),
             worker: worker(),
             gateway: gateway(),

@@ -30,7 +30,7 @@ impl<C: Clock> WorkerCore<C> {
                 Ok(())
             }
             WorkerCommand::Install(install) => {
-                let (child, remote) = (install.child.spi_in, install.child.remote_ts.clone());
+                let (child, remote) = (install.child.spi_in, install.destinations().into_owned());
                 let outcome = self.table.install(*install, &mut OsRng);
                 self.early.release(child);
                 self.resume(child, now);

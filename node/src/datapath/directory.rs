@@ -1,18 +1,22 @@
 //! Finds the segment that serves an inner packet, among all IKE SAs of the cluster.
 //!
-//! The choice follows `ipsec::esp::Table::select`: the longest remote prefix, then the newest Child SA whose selectors
-//! admit the packet. It is therefore the same on every node and worker, wherever the SAs are served.
+//! The choice follows `ipsec::esp::Table::select`: among the Child SAs whose selectors admit the packet, the longest
+//! route, then the priority, then the newest. It is therefore the same on every node and worker, wherever the SAs are served.
 //!
 //! All workers share one directory, because a copy for each would multiply the memory per tunnel. A worker takes the
 //! read lock once per batch, for the lookups only.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::{Flow, Routes, selectors};
-use ipsec::policy::Selector;
-use ipsec::record::{ChildPhase, ChildRecord};
+use ipsec::policy::{Routing, Selector};
+use ipsec::record::ChildRecord;
 use ipsec::types::{Millis, Segment, Spi};
+
+use super::admitted::Admitted;
+use super::destinations::sends;
 
 /// A handle to the directory. Clones share their state.
 #[derive(Clone, Default)]
@@ -22,25 +26,36 @@ pub struct Directory(Arc<RwLock<Index>>);
 pub(super) struct Index {
     routes: Routes<Spi>,
     sas: HashMap<Spi, Box<[Child]>>,
+    /// The segments whose inner packets the filter of `shared-mac` passes.
+    admitted: Admitted,
 }
 
 /// The parts of a Child SA that decide which packets it carries.
 #[derive(PartialEq)]
 struct Child {
-    /// The local selectors, followed by the remote ones.
+    /// The local selectors, followed by the routed part of the remote ones.
     selectors: Box<[Selector]>,
     local_len: usize,
-    established_at: Millis,
+    preference: (Reverse<u32>, Millis),
 }
 
 impl Directory {
     /// Replaces the Child SAs of IKE SAs; an empty list removes the IKE SA. Workers wait for the changes to be entered,
     /// so pass a few hundred SAs at most.
-    pub fn update<'a>(&self, sas: impl IntoIterator<Item = (Spi, &'a [ChildRecord])>) {
+    pub fn update<'a>(&self, sas: impl IntoIterator<Item = (Spi, Vec<(&'a ChildRecord, Routing)>)>) {
         let index = self.read();
         let changed: Vec<(Spi, Box<[Child]>)> = sas
             .into_iter()
-            .map(|(spi, children)| (spi, children.iter().filter_map(Child::of).collect::<Box<[Child]>>()))
+            .map(|(spi, children)| {
+                (
+                    spi,
+                    children
+                        .into_iter()
+                        .filter(|(child, _)| sends(child))
+                        .map(Child::of)
+                        .collect::<Box<[Child]>>(),
+                )
+            })
             .filter(|(spi, children)| index.children(*spi) != &children[..])
             .collect();
         drop(index);
@@ -48,6 +63,11 @@ impl Directory {
             let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
             changed.into_iter().for_each(|(spi, children)| index.set(spi, children));
         }
+    }
+
+    /// Records the segments whose packets the filter of `shared-mac` passes from `now` on.
+    pub fn set_admitted(&self, passes: impl Fn(Segment) -> bool, now: Millis) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).admitted.set(passes, now);
     }
 
     /// Returns the SPIs of all IKE SAs in the directory.
@@ -72,12 +92,23 @@ impl Index {
             let (local, remote) = child.selectors.split_at(child.local_len);
             selectors::admit_outbound(local, remote, flow)
         };
-        let newest = |&spi: &Spi| {
-            Some((self.children(spi).iter().filter(carries).map(|child| child.established_at).max()?, spi))
+        let best = |&spi: &Spi| {
+            Some((self.children(spi).iter().filter(carries).map(|child| child.preference).max()?, spi))
         };
         let (_, spi) =
-            self.routes.candidates(flow.destination).find_map(|sas| sas.iter().filter_map(newest).max())?;
+            self.routes.candidates(flow.destination).find_map(|sas| sas.iter().filter_map(best).max())?;
         Some(spi.segment())
+    }
+
+    /// Returns true if a packet of `segment` may have come by the shared MAC address, so that its owner has a copy. One
+    /// that has come out of a tunnel has not.
+    pub fn may_be_shared(&self, flow: &Flow, segment: Segment, now: Millis) -> bool {
+        let has = |selectors: &[Selector], ip| selectors.iter().any(|it| (it.start..=it.end).contains(&ip));
+        let accepts = |child: &Child| {
+            has(child.remote(), flow.source) && has(&child.selectors[..child.local_len], flow.destination)
+        };
+        self.admitted.contains(segment, now)
+            && !self.routes.candidates(flow.source).flatten().flat_map(|&spi| self.children(spi)).any(accepts)
     }
 
     fn children(&self, spi: Spi) -> &[Child] {
@@ -95,13 +126,12 @@ impl Index {
 }
 
 impl Child {
-    /// Returns `None` for a Child SA that is being deleted, on which nothing is sent.
-    fn of(record: &ChildRecord) -> Option<Child> {
-        (!matches!(record.phase, ChildPhase::Closing { .. })).then(|| Child {
-            selectors: [&record.local_ts[..], &record.remote_ts].concat().into(),
+    fn of((record, routing): (&ChildRecord, Routing)) -> Child {
+        Child {
+            selectors: [&record.local_ts[..], &routing.destinations(&record.remote_ts)].concat().into(),
             local_len: record.local_ts.len(),
-            established_at: record.established_at,
-        })
+            preference: (Reverse(routing.priority), record.established_at),
+        }
     }
 
     fn remote(&self) -> &[Selector] {

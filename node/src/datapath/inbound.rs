@@ -59,7 +59,8 @@ impl<C: Clock> EventLoop<C> {
                 let payload = RelayPayload::Outer { carries, peer: datagram.peer, local: local.ip() };
                 // The socket filter checks only the first packet of an aggregate, so the owner may not have received
                 // the others.
-                let seen_by_all = core.shared_mac.outside && !datagram.aggregated;
+                let seen_by_all =
+                    core.shared_mac.outside && !datagram.aggregated && core.admitted.contains(segment, now);
                 core.pass_on(segment, payload, datagram.tos, seen_by_all, octets);
                 continue;
             }

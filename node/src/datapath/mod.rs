@@ -29,16 +29,20 @@
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `relay` | passing packets to the node and worker that serve their segment |
 //! | `directory` | the segment of an inner packet, among all SAs of the cluster |
+//! | `destinations` | the destinations and priorities of all SAs of the cluster |
+//! | `admitted` | the segments whose packets come by the shared MAC address |
 //! | `ports` | the sockets, by local address and protocol |
 //! | `held` | packets for segments that are migrating to this node |
 //! | `early` | packets for Child SAs that are about to be installed |
 //! | `waiting` | inner packets whose SA is waiting for sequence numbers |
 //! | `traps` | inner packets that trigger a connection |
 
+mod admitted;
 mod backlog;
 mod child_stats;
 mod commands;
 mod counters;
+pub mod destinations;
 pub mod directory;
 mod early;
 mod handle;

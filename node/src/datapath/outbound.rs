@@ -20,7 +20,6 @@ use ipsec::types::{ChildSpi, Millis};
 use super::counters::LocalCounters;
 use super::held::Forwarded;
 use super::ports::{self, Port};
-use super::relay::frame::RelayPayload;
 use super::waiting::WaitQueues;
 use super::worker::{EventLoop, WorkerCore};
 use crate::datapath::lease::LeaseSnapshot;
@@ -43,12 +42,15 @@ impl<C: Clock> EventLoop<C> {
         self.flows.clear();
         self.flows.extend((0..packets).map(|index| {
             let flow = Flow::of(self.read.packet(index)).ok()?;
-            Some((flow, directory.segment(&flow, exact)))
+            let segment = directory.segment(&flow, exact);
+            let foreign =
+                segment.filter(|segment| self.core.shared_mac.inside && !self.core.serves(*segment));
+            Some((flow, segment, foreign.is_some_and(|segment| directory.may_be_shared(&flow, segment, now))))
         }));
         drop(directory);
         let EventLoop { core, read, flows, .. } = self;
         for (index, found) in flows.iter().enumerate() {
-            let (Some((flow, segment)), Ok(mut packets)) = (found, read.segments(index)) else {
+            let (Some((flow, segment, seen_by_all)), Ok(mut packets)) = (found, read.segments(index)) else {
                 core.stats.drops.count(DropReason::Malformed);
                 continue;
             };
@@ -57,7 +59,7 @@ impl<C: Clock> EventLoop<C> {
                 continue;
             };
             while let Some(packet) = packets.next() {
-                core.pass_on(segment, RelayPayload::Inner, flow.tos, core.shared_mac.inside, packet);
+                core.pass_on_inner(segment, flow.tos, *seen_by_all, packet);
             }
         }
         Ok(packets > 0)

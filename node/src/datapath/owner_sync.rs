@@ -2,13 +2,13 @@
 //! use these to pass a packet to the node and worker that serve it. They also get the configuration's traps, by which a
 //! packet without an SA initiates a connection.
 
-use ipsec::policy::Selector;
 use ipsec::types::{Segment, Spi};
 use raft::state::{NodeId, State, Touched};
 use raft::{Applied, Cluster};
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::config::active::CurrentGateway;
+use crate::datapath::destinations::ChildRoutes;
 use crate::datapath::relay::Owner;
 use crate::datapath::traps::Trap;
 use crate::datapath::{DatapathHandle, Stopped, WorkerCommand};
@@ -19,13 +19,17 @@ const SAS_PER_BATCH: usize = 256;
 /// Runs until the cluster shuts down or the workers stop.
 pub async fn run(cluster: Cluster, worker: DatapathHandle, gateway: CurrentGateway) {
     let (mut applied, mut enforced) = (cluster.applied(), gateway.enforced());
-    let sync = OwnerSync { me: cluster.node(), worker };
+    let mut sync = OwnerSync { me: cluster.node(), worker, routes: ChildRoutes::default() };
+    sync.routes.update(&gateway.load());
     let mut result = sync.sync_all(&cluster.state()).await;
     // Treat the configuration already in force as a change.
     enforced.mark_changed();
     while result.is_ok() {
         result = tokio::select! {
             Ok(()) = enforced.changed() => {
+                if sync.routes.update(&gateway.load()) {
+                    sync.sync_all_sas(&cluster.state()).await;
+                }
                 let traps = Trap::from_config(&gateway.load());
                 sync.worker.broadcast(|| WorkerCommand::Traps(traps.clone())).await
             }
@@ -41,16 +45,21 @@ pub async fn run(cluster: Cluster, worker: DatapathHandle, gateway: CurrentGatew
 struct OwnerSync {
     me: NodeId,
     worker: DatapathHandle,
+    routes: ChildRoutes,
 }
 
 impl OwnerSync {
     async fn sync_all(&self, state: &State) -> Result<(), Stopped> {
         self.sync_owners(state, &Segment::all().collect::<Vec<_>>()).await?;
+        self.sync_all_sas(state).await;
+        Ok(())
+    }
+
+    async fn sync_all_sas(&self, state: &State) {
         let mut spis = self.worker.directory().spis();
         spis.retain(|spi| state.record(*spi).is_none());
         spis.extend(state.records().map(|record| record.spi));
         self.sync_sas(state, &spis).await;
-        Ok(())
     }
 
     async fn on_applied(&self, state: &State, touched: &[Touched]) -> Result<(), Stopped> {
@@ -85,23 +94,10 @@ impl OwnerSync {
 
     async fn sync_sas(&self, state: &State, spis: &[Spi]) {
         for batch in spis.chunks(SAS_PER_BATCH) {
-            let children = |spi| state.record(spi).map_or(&[][..], |record| &record.children);
-            self.worker.directory().update(batch.iter().map(|&spi| (spi, children(spi))));
+            self.worker.directory().update(batch.iter().map(|&spi| (spi, self.routes.children(state, spi))));
             if batch.len() == SAS_PER_BATCH {
                 tokio::task::yield_now().await;
             }
         }
     }
-}
-
-/// Returns the remote selectors of an IKE SA's Child SAs, or none if the SA is gone.
-pub fn remote_of(state: &State, spi: Spi) -> Vec<Selector> {
-    let children = state.record(spi).into_iter().flat_map(|record| &record.children);
-    let mut remote: Vec<Selector> = Vec::new();
-    for selector in children.flat_map(|child| &child.remote_ts) {
-        if !remote.contains(selector) {
-            remote.push(*selector);
-        }
-    }
-    remote
 }

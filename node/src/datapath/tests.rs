@@ -110,6 +110,7 @@ fn install(child: ChildRecord, path: Path) -> Install {
         ike: IKE,
         child,
         path,
+        routing: Default::default(),
         rekey_octets: 0,
         sizing: Default::default(),
         replay: Replay::Fresh,
@@ -159,7 +160,7 @@ impl TestWorker {
 
     /// Enters an IKE SA with these Child SAs in the directory.
     fn enter(&self, ike: Spi, children: Vec<ChildRecord>) {
-        self.directory.update([(ike, &children[..])]);
+        self.directory.update([(ike, children.iter().map(|child| (child, Default::default())).collect())]);
     }
 
     fn with(index: usize, inlet: Inlet, outlet: inlet::Outlet, directory: Directory) -> TestWorker {

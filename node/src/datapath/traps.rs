@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use ipsec::esp::selectors::Selectors;
 use ipsec::esp::{DropReason, Flow};
-use ipsec::policy::{Connection, Gateway, Selector, Start};
+use ipsec::policy::{Child, Connection, Gateway, Selector, Start};
 use ipsec::types::{Millis, Segment};
 
 use super::outbound::{Packets, SinglePacket};
@@ -35,21 +35,26 @@ pub struct Trap {
 }
 
 impl Trap {
-    /// Returns all traps of a configuration.
+    /// Returns all traps of a configuration, those with the lowest `priority` first.
     pub fn from_config(gateway: &Gateway) -> Vec<Trap> {
-        gateway.connections.iter().flat_map(Trap::from_connection).collect()
+        let mut trapped = Vec::new();
+        for connection in &gateway.connections {
+            let children =
+                connection.children.iter().filter(|child| connection.start_of(child) == Start::Trap);
+            trapped.extend(children.map(|child| (connection, child)));
+        }
+        trapped.sort_by_key(|(_, child)| child.routing.priority);
+        trapped.into_iter().map(|(connection, child)| Trap::new(gateway, connection, child)).collect()
     }
 
-    fn from_connection(connection: &Connection) -> Vec<Trap> {
-        let name: Arc<str> = connection.name.as_str().into();
-        let trapped = connection.children.iter().filter(|child| connection.start_of(child) == Start::Trap);
-        let children = trapped.map(|child| Trap {
-            connection: name.clone(),
-            segment: Segment::of_connection(&name),
-            remote: child.remote_ts.clone(),
-            selectors: Selectors::new(&child.local_ts, &child.remote_ts),
-        });
-        children.collect()
+    fn new(gateway: &Gateway, connection: &Connection, child: &Child) -> Trap {
+        let remote = connection.destinations(child, gateway.dialect);
+        Trap {
+            connection: connection.name.as_str().into(),
+            segment: Segment::of_connection(&connection.name),
+            selectors: Selectors::new(&child.local_selectors(&gateway.addresses), &remote),
+            remote,
+        }
     }
 }
 

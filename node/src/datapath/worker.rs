@@ -10,6 +10,7 @@ use ipsec::types::{ChildSpi, Millis, Segment};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
+use super::admitted::Admitted;
 use super::backlog::Backlog;
 use super::counters::{Counters, LocalCounters};
 use super::directory::Directory;
@@ -71,6 +72,8 @@ pub(super) struct WorkerCore<C> {
     pub early: EarlyPackets,
     pub watched: ForwardedLog,
     pub shared_mac: SharedMacSides,
+    /// The segments whose outer packets the socket filters pass if they come by the shared MAC address.
+    pub admitted: Admitted,
     /// The socket filters need updating. Initially true, so that a worker without segments receives nothing.
     pub served_changed: bool,
     pub clock: C,
@@ -90,8 +93,8 @@ pub(super) struct EventLoop<C> {
     pub outlet: Outlet,
     pub from_link: Frames,
     pub directory: Directory,
-    /// The flow and segment of each packet in `read`, or `None` for a malformed packet.
-    pub flows: Vec<Option<(Flow, Option<Segment>)>>,
+    /// For each packet in `read` its flow, its segment, and whether every node may have it; `None` if it is malformed.
+    pub flows: Vec<Option<(Flow, Option<Segment>, bool)>>,
     queues: Queues,
     counters: Arc<Counters>,
     audited: Option<Millis>,
@@ -146,6 +149,7 @@ impl<C: Clock> EventLoop<C> {
                 early: EarlyPackets::default(),
                 watched: ForwardedLog::default(),
                 shared_mac,
+                admitted: Admitted::default(),
                 served_changed: true,
                 clock,
                 lease: LeaseSnapshot::new(queues.lease.clone()),
@@ -206,7 +210,7 @@ impl<C: Clock> EventLoop<C> {
     pub fn run_once(&mut self, sources: Sources<'_>) -> std::io::Result<Next> {
         let now = self.core.clock.now();
         let Some(more_commands) = self.process_commands(now)? else { return Ok(Next::Exit) };
-        self.update_socket_filters()?;
+        self.update_socket_filters(now)?;
         self.process_released(now);
         if self.core.lease.refresh(now) {
             // Confirm `Open` only with a lease: otherwise the owner would close the segment while this node discards
@@ -301,8 +305,8 @@ impl<C: Clock> EventLoop<C> {
         Ok(())
     }
 
-    /// In mode `shared-mac`, restricts the socket filters to the served and opened segments.
-    fn update_socket_filters(&mut self) -> std::io::Result<()> {
+    /// In mode `shared-mac`, restricts the frames to the shared address to the served and opened segments.
+    fn update_socket_filters(&mut self, now: Millis) -> std::io::Result<()> {
         let core = &mut self.core;
         if !core.shared_mac.outside || !std::mem::take(&mut core.served_changed) {
             return Ok(());
@@ -313,9 +317,13 @@ impl<C: Clock> EventLoop<C> {
                 true => port.carries != PortKind::Esp,
                 false => core.table.served(*segment).is_some() || core.held.is_open(*segment),
             };
-            let kept = KeptSegments::of(Segment::all().filter(is_wanted));
+            let may_relay =
+                |segment: &Segment| port.carries != PortKind::Esp || !core.relay.is_other_workers(*segment);
+            let kept = KeptSegments::of(Segment::all().filter(is_wanted))
+                .or_unicast(Segment::all().filter(may_relay));
             port.outside.set_filter(&kept, port.carries == PortKind::NatT)?;
         }
+        core.admitted.set(|segment| core.table.served(segment).is_some() || core.held.is_open(segment), now);
         Ok(())
     }
 

@@ -20,19 +20,32 @@ use super::mmsg::Kind;
 
 /// The set of segments whose packets pass the filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeptSegments([u32; 8]);
+pub struct KeptSegments {
+    bits: [u32; 8],
+    /// The segments that pass instead if the packet did not come in a multicast frame.
+    unicast: Option<[u32; 8]>,
+}
 
 impl KeptSegments {
     pub fn of(segments: impl Iterator<Item = Segment>) -> KeptSegments {
         let mut kept = KeptSegments::default();
-        segments.for_each(|segment| kept.0[usize::from(segment.0 / 32)] |= 1 << (segment.0 % 32));
+        segments.for_each(|segment| kept.bits[usize::from(segment.0 / 32)] |= 1 << (segment.0 % 32));
         kept
     }
 
+    /// Restricts this set to multicast frames, and passes `segments` in all others.
+    pub fn or_unicast(self, segments: impl Iterator<Item = Segment>) -> KeptSegments {
+        KeptSegments { unicast: Some(KeptSegments::of(segments).bits), ..self }
+    }
+
     pub fn contains(&self, segment: Segment) -> bool {
-        self.0[usize::from(segment.0 / 32)] & 1 << (segment.0 % 32) != 0
+        self.bits[usize::from(segment.0 / 32)] & 1 << (segment.0 % 32) != 0
     }
 }
+
+/// The offset of the packet's type (SKF_AD_OFF + SKF_AD_PKTTYPE), and its value for a multicast frame.
+const PACKET_TYPE: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32;
+const PACKET_MULTICAST: u32 = 2;
 
 /// Multiplying by this spreads consecutive segments, and also every second to seventh one, evenly over the workers.
 const SPREAD: u8 = 75;
@@ -63,6 +76,12 @@ struct Offsets {
 /// Builds the filter for a socket. `marked` is true for UDP 4500, where IKE follows the non-ESP marker.
 pub(super) fn program(kind: Kind, ipv6: bool, marked: bool, kept: &KeptSegments) -> Vec<SockFilter> {
     let mut code = Program::default();
+    if let Some(bits) = kept.unicast {
+        code.op(LOAD_WORD, PACKET_TYPE);
+        let unicast = program(kind, ipv6, marked, &KeptSegments { bits, unicast: None });
+        let multicast = code.branch(JUMP_EQUAL, PACKET_MULTICAST, |code| code.0.extend(unicast));
+        code.resolve(multicast);
+    }
     match (kind, ipv6) {
         // A raw IPv4 socket sees the IP header, which may have options.
         (Kind::Esp, false) => {
@@ -228,14 +247,14 @@ impl Program {
         self.op(LOAD_STORED, SEGMENT);
         self.op(SHIFT_RIGHT, 5);
         // Emit one comparison and jump for each word of the set.
-        let words = kept.0.len();
-        for (word, _) in kept.0.iter().enumerate() {
+        let words = kept.bits.len();
+        for (word, _) in kept.bits.iter().enumerate() {
             let after = words - 1 - word;
             // Skip the remaining comparisons, the drop, and the loads (two instructions each) of the preceding words.
             self.0.push(SockFilter::new(JUMP_EQUAL, (after + 1 + 2 * word) as u8, 0, word as u32));
         }
         self.op(RETURN, 0);
-        for (word, bits) in kept.0.iter().enumerate() {
+        for (word, bits) in kept.bits.iter().enumerate() {
             self.op(LOAD, *bits);
             self.op(JUMP, 2 * (words - 1 - word) as u32);
         }

@@ -2,6 +2,8 @@
 //!
 //! Every route that pontoon adds carries `ROUTE_PROTOCOL`, so that a restarted daemon can find stale routes.
 
+pub mod policy;
+
 use std::fmt;
 use std::future;
 use std::io;
@@ -80,6 +82,8 @@ pub struct RouteEntry {
     pub route: Route,
     /// Identifies the program that added it.
     pub protocol: u8,
+    /// The preferred source address of the host's own packets.
+    pub source: Option<IpAddr>,
 }
 
 /// A request that the kernel refused.
@@ -208,8 +212,14 @@ impl Netlink {
     }
 
     /// Adds a route. A route to the same network with the same metric is an error (EEXIST), unless `replace` is set.
-    pub async fn add_route(&self, route: Route, replace: bool) -> Result<(), NetlinkError> {
-        let request = self.handle.route().add(write_route(RouteEntry { route, protocol: ROUTE_PROTOCOL }));
+    pub async fn add_route(
+        &self,
+        route: Route,
+        source: Option<IpAddr>,
+        replace: bool,
+    ) -> Result<(), NetlinkError> {
+        let request =
+            self.handle.route().add(write_route(RouteEntry { route, protocol: ROUTE_PROTOCOL, source }));
         let request = if replace { request.replace() } else { request };
         let operation = || format!("add a route to {} with metric {}", route.to, route.metric);
         request.execute().await.map_err(|error| request_error(operation(), error))
@@ -282,7 +292,7 @@ fn read_address(message: &AddressMessage) -> Option<Address> {
     Some(Address { link: message.header.index, ip, prefix: message.header.prefix_len, tentative })
 }
 
-fn write_route(RouteEntry { route, protocol }: RouteEntry) -> RouteMessage {
+fn write_route(RouteEntry { route, protocol, source }: RouteEntry) -> RouteMessage {
     let prefix = route.to.prefix;
     let mut message = match route.to.address {
         IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(ip, prefix).build(),
@@ -291,6 +301,7 @@ fn write_route(RouteEntry { route, protocol }: RouteEntry) -> RouteMessage {
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::from(protocol);
     message.attributes.push(RouteAttribute::Priority(route.metric));
+    message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
     match route.via {
         Via::Link(index) | Via::Gateway(index) => {
             message.header.kind = RouteType::Unicast;
@@ -312,11 +323,13 @@ fn read_route(message: &RouteMessage) -> Vec<RouteEntry> {
         AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         _ => return Vec::new(),
     };
-    let (mut metric, mut hops) = (0, Vec::new());
+    let (mut metric, mut hops, mut source) = (0, Vec::new(), None);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(ip)) => address = IpAddr::V4(*ip),
             RouteAttribute::Destination(RouteAddress::Inet6(ip)) => address = IpAddr::V6(*ip),
+            RouteAttribute::PrefSource(RouteAddress::Inet(ip)) => source = Some(IpAddr::V4(*ip)),
+            RouteAttribute::PrefSource(RouteAddress::Inet6(ip)) => source = Some(IpAddr::V6(*ip)),
             RouteAttribute::Priority(value) => metric = *value,
             RouteAttribute::Oif(index) => hops.push(next_hop(*index, &message.attributes)),
             RouteAttribute::MultiPath(paths) => {
@@ -333,7 +346,7 @@ fn read_route(message: &RouteMessage) -> Vec<RouteEntry> {
     }
     let (to, protocol) =
         (Network { address, prefix: header.destination_prefix_length }, header.protocol.into());
-    hops.into_iter().map(|via| RouteEntry { route: Route { to, via, metric }, protocol }).collect()
+    hops.into_iter().map(|via| RouteEntry { route: Route { to, via, metric }, protocol, source }).collect()
 }
 
 fn next_hop(link: u32, attributes: &[RouteAttribute]) -> Via {
@@ -384,11 +397,11 @@ mod tests {
             let (address, prefix) = to.split_once('/').unwrap();
             let to = Network { address: address.parse().unwrap(), prefix: prefix.parse().unwrap() };
             let route = Route { to, via, metric: 42 };
-            let entry = RouteEntry { route, protocol: ROUTE_PROTOCOL };
+            let entry = RouteEntry { route, protocol: ROUTE_PROTOCOL, source: Some(to.last()) };
             let mut message = write_route(entry);
             assert_eq!(read_route(&message), [entry]);
             message.header.protocol = RouteProtocol::Static;
-            assert_eq!(read_route(&message), [RouteEntry { route, protocol: libc::RTPROT_STATIC }]);
+            assert_eq!(read_route(&message), [RouteEntry { protocol: libc::RTPROT_STATIC, ..entry }]);
             message.header.flags = RouteFlags::Cloned;
             assert_eq!(read_route(&message), [], "a cached exception is not a route");
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ipsec::admission::{self, Denial};
 use ipsec::esp::{Install, Replay};
-use ipsec::policy::{Gateway, Sizing};
+use ipsec::policy::{Gateway, Routing, Sizing};
 use ipsec::record::{Block, ChildRecord, IkeRecord};
 use ipsec::types::{ChildSpi, Millis};
 use raft::state::State;
@@ -19,6 +19,8 @@ pub(super) struct Installed {
     record: Arc<IkeRecord>,
     /// The Child SAs whose selectors differ from the record's.
     restricted: Vec<(ChildRecord, Denial)>,
+    /// The Child SAs whose routing is not the default.
+    routed: Vec<(ChildSpi, Routing)>,
     sizing: Sizing,
 }
 
@@ -33,7 +35,13 @@ impl Installed {
             };
             Some((ChildRecord { local_ts, remote_ts, ..child.clone() }, denial))
         };
+        let route = |child: &ChildRecord| {
+            let policy = connection?.ok()?.children.iter().find(|policy| policy.name == child.name)?;
+            let routing = admission::routing(Some(&policy.routing), record);
+            (routing != Routing::default()).then_some((child.spi_in, routing))
+        };
         Installed {
+            routed: record.children.iter().filter_map(route).collect(),
             record: record.clone(),
             sizing: connection.and_then(Result::ok).map(|connection| connection.sizing).unwrap_or_default(),
             restricted: record.children.iter().filter_map(restrict).collect(),
@@ -59,8 +67,11 @@ impl Installed {
             let known =
                 before.and_then(|before| before.children().find(|known| known.spi_in == child.spi_in));
             if known == Some(child)
-                && before
-                    .is_some_and(|before| before.record.path == record.path && before.sizing == self.sizing)
+                && before.is_some_and(|before| {
+                    before.record.path == record.path
+                        && before.routed == self.routed
+                        && before.sizing == self.sizing
+                })
             {
                 continue;
             }
@@ -71,6 +82,12 @@ impl Installed {
             installs.push(Install {
                 ike: record.spi,
                 child: child.clone(),
+                routing: self
+                    .routed
+                    .iter()
+                    .find(|it| it.0 == child.spi_in)
+                    .map(|it| it.1.clone())
+                    .unwrap_or_default(),
                 path: record.path,
                 rekey_octets: policy.map_or(0, |policy| policy.rekey_bytes),
                 sizing: self.sizing,

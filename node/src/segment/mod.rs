@@ -53,6 +53,7 @@ pub mod half_open_sync;
 mod inherited;
 mod installed;
 pub mod migration;
+pub mod peer_routes;
 pub mod supervisor;
 pub mod view;
 
@@ -401,10 +402,17 @@ impl SegmentActor {
             return;
         };
         let cluster = self.context.cluster.clone();
+        let adds_child = events.iter().any(|event| matches!(event, ipsec::ike::Event::ChildUp { .. }));
+        let routing = adds_child.then(|| (self.context.rpc.clone(), self.context.gateway.load().clone()));
         self.commits.spawn(async move {
             let started_at = Instant::now();
             let outcome = match cluster.commit(change, replies).await {
-                Ok((index, datagrams)) => CommitOutcome::Applied { index, datagrams },
+                Ok((index, datagrams)) => {
+                    if let Some((rpc, gateway)) = routing {
+                        peer_routes::wait(&cluster, &rpc, &gateway, spi, index).await;
+                    }
+                    CommitOutcome::Applied { index, datagrams }
+                }
                 Err(ProposeError::Unknown) => {
                     while cluster.barrier().await.is_err() {
                         tokio::time::sleep(BARRIER_RETRY).await;

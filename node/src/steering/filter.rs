@@ -21,6 +21,7 @@ use ipsec::policy::Selector;
 use ipsec::types::{Segment, Spi};
 
 use super::ranges::octets;
+use crate::datapath::destinations::Destination;
 use crate::io::nftables::{Change, Element, Expression, Hook, Key, SetKind, Table};
 
 const TABLE: &str = "pontoon";
@@ -69,10 +70,10 @@ const PACKET_MULTICAST: u8 = 2;
 pub struct Filter {
     table: Table,
     owned: BTreeSet<Segment>,
-    /// The IKE SAs that reach each address, newest last.
+    /// The IKE SAs that reach each address. The last has the lowest priority value, and is the newest of these.
     hosts: BTreeMap<IpAddr, Vec<Spi>>,
     sites: BTreeMap<(IpAddr, IpAddr), Vec<Spi>>,
-    selectors: BTreeMap<Spi, Vec<Selector>>,
+    selectors: BTreeMap<Spi, Vec<Destination>>,
 }
 
 impl Filter {
@@ -137,26 +138,27 @@ impl Filter {
     /// Replaces the remote selectors of these IKE SAs. An empty list removes the SA.
     pub fn set_remote_selectors(
         &mut self,
-        sas: impl Iterator<Item = (Spi, Vec<Selector>)>,
+        sas: impl Iterator<Item = (Spi, Vec<impl Into<Destination>>)>,
     ) -> io::Result<()> {
         let mut before: BTreeMap<IpAddr, Option<Segment>> = BTreeMap::new();
         let mut sites_changed = false;
         for (spi, remote) in sas {
             let gone = self.selectors.remove(&spi).unwrap_or_default();
-            for selector in gone.iter().chain(&remote) {
+            let remote: Vec<Destination> = remote.into_iter().map(Into::into).collect();
+            for destination @ Destination { selector, .. } in gone.iter().chain(&remote) {
                 if is_host(selector) {
                     before
                         .entry(selector.start)
                         .or_insert_with(|| segment_of(self.hosts.get(&selector.start)));
                 } else {
-                    sites_changed |= !(gone.contains(selector) && remote.contains(selector));
+                    sites_changed |= !(gone.contains(destination) && remote.contains(destination));
                 }
             }
-            for selector in &gone {
-                self.remove_selector(selector, spi);
+            for destination in &gone {
+                self.remove_selector(&destination.selector, spi);
             }
-            for selector in &remote {
-                self.add_selector(selector, spi);
+            for destination in &remote {
+                self.add_selector(destination, spi);
             }
             if !remote.is_empty() {
                 self.selectors.insert(spi, remote);
@@ -183,14 +185,25 @@ impl Filter {
         self.table.commit(&changes)
     }
 
-    fn add_selector(&mut self, selector: &Selector, spi: Spi) {
+    fn add_selector(&mut self, Destination { selector, priority }: &Destination, spi: Spi) {
+        let is_preferred = |other: &Spi| {
+            let mut destinations = self.selectors.get(other).into_iter().flatten();
+            let range = (selector.start, selector.end);
+            *other != trap_spi(other.segment())
+                && destinations
+                    .any(|it| (it.selector.start, it.selector.end) == range && it.priority < *priority)
+        };
         let sas = match is_host(selector) {
             true => self.hosts.entry(selector.start).or_default(),
             false => self.sites.entry((selector.start, selector.end)).or_default(),
         };
         if !sas.contains(&spi) {
             // An SA takes precedence over a trap.
-            let place = if spi == trap_spi(spi.segment()) { 0 } else { sas.len() };
+            let place = if spi == trap_spi(spi.segment()) {
+                0
+            } else {
+                sas.iter().position(is_preferred).unwrap_or(sas.len())
+            };
             sas.insert(place, spi);
         }
     }

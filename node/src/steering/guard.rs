@@ -26,6 +26,10 @@ const TABLE: &str = "pontoon_guard";
 const FORWARD: &str = "forward";
 const OUTPUT: &str = "output";
 
+/// ICMPv6 types (RFC 4861, 4.3 and 4.4).
+const NEIGHBOUR_SOLICITATION: u8 = 135;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+
 /// The sets of one address family, and the position of the destination address in its header.
 struct Family {
     protected: &'static str,
@@ -105,6 +109,13 @@ impl Policy {
         let conflicts = preferred.into_iter().filter(|route| leaves(route) || known.contains(&route.to));
         (policy, conflicts.copied().collect())
     }
+
+    /// Lets the node's own packets to these addresses pass.
+    pub(super) fn exempt_own(&mut self, addresses: &[IpAddr]) {
+        for &ip in addresses.iter().filter(|ip| self.protected.contains(**ip)) {
+            self.direct_output.insert(ip, ip);
+        }
+    }
 }
 
 /// Keeps the kernel's table equal to a `Policy`.
@@ -175,6 +186,11 @@ fn content(policy: &Policy, tun: &str) -> Vec<Change> {
         let from_port =
             vec![Expression::Transport { at: 0, len: 2 }, Expression::Is(port.to_be_bytes().to_vec())];
         content.push(rule(OUTPUT, &[protocol(libc::IPPROTO_UDP), from_port].concat(), Expression::Accept));
+    }
+    // Such a peer may also be a neighbour, or be the router.
+    for kind in [NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT] {
+        let of_kind = vec![Expression::Transport { at: 0, len: 1 }, Expression::Is(vec![kind])];
+        content.push(rule(OUTPUT, &[protocol(libc::IPPROTO_ICMPV6), of_kind].concat(), Expression::Accept));
     }
     for family in &FAMILIES {
         for (name, ranges) in [

@@ -24,6 +24,7 @@
 //! another device too; only the copy on the TUN is pontoon's. An unsuitable sysctl is reported with the command that
 //! corrects it.
 
+mod bypass;
 mod check;
 mod error;
 mod filter;
@@ -38,6 +39,7 @@ mod reception;
 mod reconcile;
 pub mod requirements;
 mod responder;
+mod route_plan;
 mod routes;
 mod sysctl;
 
@@ -61,6 +63,7 @@ pub use proxy::NeighbourProxy;
 pub use reception::ReceptionFailure;
 pub use reconcile::{ReconcileReport, Reconciler};
 pub use responder::ResponderStats;
+pub use route_plan::RoutePlan;
 pub use routes::{METRIC_BLACKHOLE, METRIC_OPEN, RouteManager};
 pub use sysctl::SysctlAdvice;
 

@@ -13,6 +13,11 @@ pub(super) fn supernets(ip: IpAddr) -> impl Iterator<Item = Network> {
     (0..=width).rev().map(move |prefix| masked(ip, prefix))
 }
 
+/// Returns the prefix that contains only `ip`.
+pub(super) fn host(ip: IpAddr) -> Network {
+    Network { address: ip, prefix: if ip.is_ipv4() { 32 } else { 128 } }
+}
+
 /// Returns the address as it appears in a packet.
 pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
@@ -68,7 +73,11 @@ impl Ranges {
     }
 
     pub(super) fn contains(&self, ip: IpAddr) -> bool {
-        self.0.range(..=ip).next_back().is_some_and(|(_, end)| *end >= ip)
+        self.overlaps(ip, ip)
+    }
+
+    pub(super) fn overlaps(&self, first: IpAddr, last: IpAddr) -> bool {
+        self.0.range(..=last).next_back().is_some_and(|(_, end)| *end >= first)
     }
 
     /// Returns the fewest prefixes that cover exactly these addresses.

@@ -4,16 +4,21 @@
 //!   10.99.0.0/16  dev TUN    metric 50          vanishes with the process
 //!                 blackhole  metric 4000000     stays, as does the nftables guard
 //! ```
+//!
+//! A route into the TUN names an address of this node within `local_ts` as the source of the node's own packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 
 use ipsec::policy::Network;
 
+use super::bypass::Bypass;
 use super::guard::{Guard, Policy};
 use super::ranges::Ranges;
+use super::route_plan::RoutePlan;
 use super::{Config, SteeringError, check, log_cleanup_error, sysctl};
-use crate::io::netlink::{Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
+use crate::io::netlink::{Address, Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via};
 
 /// Routes into the TUN take precedence over the blackholes. An administrator's route without a metric overrides both.
 pub const METRIC_OPEN: u32 = 50;
@@ -30,6 +35,11 @@ pub struct RouteManager {
     guard: Guard,
     networks: Vec<Network>,
     source: Source,
+    plan: RoutePlan,
+    /// The `advertise` addresses of the members.
+    members: Vec<IpAddr>,
+    /// The outer addresses of connected peers that are routed into their tunnels; `None` while they are unknown.
+    peers: Option<BTreeSet<IpAddr>>,
 }
 
 /// The origin of `RouteManager::networks`.
@@ -62,6 +72,9 @@ impl RouteManager {
             config,
             networks: Vec::new(),
             source: Source::Unknown,
+            plan: RoutePlan::default(),
+            members: Vec::new(),
+            peers: None,
         }
     }
 
@@ -82,6 +95,22 @@ impl RouteManager {
         Ok(())
     }
 
+    /// Like `set`, for the networks of a configuration, with their sources and the bypass that it needs.
+    pub async fn apply(&mut self, plan: RoutePlan, members: Vec<IpAddr>) -> Result<(), SteeringError> {
+        let (networks, previous) = (plan.networks(), std::mem::replace(&mut self.plan, plan));
+        self.members = members;
+        self.set(&networks).await.inspect_err(|_| self.plan = previous)
+    }
+
+    /// Replaces the members and the routed outer addresses of peers. The reconciler retries and reports what fails.
+    pub async fn set_peers(&mut self, members: Vec<IpAddr>, peers: Option<BTreeSet<IpAddr>>) {
+        let is_same = (&self.members, &self.peers) == (&members, &peers);
+        if !is_same && self.source == Source::Configured {
+            (self.members, self.peers) = (members, peers);
+            let _ = self.repair().await;
+        }
+    }
+
     /// Returns the networks of the last successful `set`.
     pub fn networks(&self) -> &[Network] {
         if self.source == Source::Configured { &self.networks } else { &[] }
@@ -95,7 +124,8 @@ impl RouteManager {
 
     /// Removes all of pontoon's routes, including the blackholes, and the guard. Used when the node leaves the cluster.
     pub async fn purge() -> Result<(), SteeringError> {
-        let routes = remove_routes(&Netlink::open()?, is_pontoon_route).await;
+        let netlink = Netlink::open()?;
+        let routes = remove_routes(&netlink, is_pontoon_route).await.and(Bypass::purge(&netlink).await);
         Guard::remove()
             .map_err(|source| NetlinkError { operation: "remove the nftables guard".into(), source })?;
         Ok(routes?)
@@ -104,6 +134,7 @@ impl RouteManager {
     /// Restores missing routes and the guard. Before the first `set`, maintains what an earlier process left behind.
     pub(super) async fn repair(&mut self) -> Result<Outcome, NetlinkError> {
         if self.source == Source::Unknown {
+            self.members = Bypass::inherited_members(&self.netlink).await?;
             (self.networks, self.source) = (self.inherited().await?, Source::Inherited);
         }
         if self.source == Source::Inherited && self.networks.is_empty() {
@@ -141,32 +172,53 @@ impl RouteManager {
             .map(|entry| entry.route)
             .filter(|route| Some(route.via) != tun.map(Via::Link))
             .collect();
-        let (policy, conflicts) = Policy::new(networks, &foreign, outside);
+        let (mut policy, conflicts) = Policy::new(networks, &foreign, outside);
+        if self.plan.bypasses || !open {
+            policy.exempt_own(&self.members);
+        }
         let mut outcome =
             Outcome { guard: self.guard.enforce(policy).err(), conflicts, ..Outcome::default() };
+
+        if open {
+            let bypass = Bypass::new(&self.plan, &covered, &self.members, self.peers.as_ref());
+            outcome.errors = bypass.enforce(&self.netlink, tun).await?;
+        }
 
         // Add blackholes before TUN routes, and remove TUN routes before blackholes.
         let routes = |via, metric| networks.iter().map(move |&to| Route { to, via, metric });
         let opening = tun.filter(|_| open).into_iter().flat_map(|tun| routes(Via::Link(tun), METRIC_OPEN));
         let wanted: Vec<Route> = routes(Via::Blackhole, METRIC_BLACKHOLE).chain(opening).collect();
-        let mut found: BTreeMap<Route, u8> = ours.iter().map(|entry| (entry.route, entry.protocol)).collect();
+        let mut found: BTreeMap<Route, RouteEntry> = ours.iter().map(|entry| (entry.route, *entry)).collect();
+        let sources = self.sources().await?;
         for route in wanted {
-            let protocol = found.remove(&route);
-            if protocol != Some(ROUTE_PROTOCOL) {
-                // Only a legacy blackhole is replaced, never another program's route with the same metric.
-                match self.netlink.add_route(route, protocol.is_some()).await {
-                    Ok(()) => outcome.added += usize::from(protocol.is_none()),
+            let source = self.plan.source(route.to, &sources).filter(|_| route.via != Via::Blackhole);
+            let entry = found.remove(&route);
+            if entry != Some(RouteEntry { route, protocol: ROUTE_PROTOCOL, source }) {
+                // Only pontoon's own route is replaced, never another program's route with the same metric.
+                match self.netlink.add_route(route, source, entry.is_some()).await {
+                    Ok(()) => outcome.added += usize::from(entry.is_none()),
                     Err(error) => outcome.errors.push(error),
                 }
             }
         }
-        let mut stale: Vec<RouteEntry> =
-            found.into_iter().map(|(route, protocol)| RouteEntry { route, protocol }).collect();
+        let mut stale: Vec<RouteEntry> = found.into_values().collect();
         stale.sort_by_key(|entry| entry.route.via == Via::Blackhole);
         for entry in stale {
             outcome.errors.extend(self.netlink.remove_route(entry).await.err());
         }
         Ok(outcome)
+    }
+
+    /// Returns the possible sources of the node's own packets, best first. A reply is delivered on the node that owns
+    /// the tunnel, and reaches this node from there only if it is sent to an address of this node alone.
+    async fn sources(&self) -> Result<Vec<IpAddr>, NetlinkError> {
+        let inside = self.netlink.link(&self.config.inside.device).await?.map(|link| link.index);
+        let is_link_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let mut addresses: Vec<Address> = self.netlink.addresses().await?;
+        addresses.retain(|own| !own.tentative && !own.ip.is_loopback() && !is_link_local(own.ip));
+        let is_shared = |ip| self.config.service_addresses().any(|service| service == ip);
+        addresses.sort_by_key(|own| (is_shared(own.ip), Some(own.link) != inside));
+        Ok(addresses.into_iter().map(|own| own.ip).collect())
     }
 }
 

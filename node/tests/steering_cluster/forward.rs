@@ -141,7 +141,7 @@ impl Bed {
     }
 
     fn set_sas(&mut self, sas: &[(u8, &[&str])]) {
-        let remote = |texts: &[&str]| texts.iter().map(|text| selector(text).unwrap()).collect();
+        let remote = |texts: &[&str]| texts.iter().map(|text| selector(text).unwrap()).collect::<Vec<_>>();
         let sas = sas.iter().map(|(segment, texts)| (Spi(u64::from(*segment) << 56 | 1), remote(texts)));
         self.forwarders[0].set_remote_selectors(sas).unwrap();
     }

@@ -108,6 +108,7 @@ fn install(child: ChildRecord, path: Path) -> Install {
         ike: IKE,
         child,
         path,
+        routing: Default::default(),
         rekey_octets: 0,
         sizing: Default::default(),
         replay: Replay::Fresh,

@@ -117,8 +117,8 @@ impl Endpoint {
         let mut payloads = payloads
             .with(auth)
             .with(Sa::new(proposals.collect()))
-            .with(Payload::TsI(Ts::new(policy.local_ts.clone())))
-            .with(Payload::TsR(Ts::new(policy.remote_ts.clone())));
+            .with(Payload::TsI(Ts::new(policy.local_selectors(&[path.local.ip()]).into_owned())))
+            .with(Payload::TsR(Ts::new(policy.remote_selectors(&[path.peer.ip()]).into_owned())));
         ppk_notifies.into_iter().chain(message_id_sync::offer()).for_each(|notify| payloads.push(notify));
         if responder_id
             .as_ref()
@@ -235,7 +235,7 @@ impl Endpoint {
         let policy = connection.children.iter().find(|policy| policy.name == ours.child.name);
         let nonces = Nonces { initiator: &ours.child.nonce, responder: &ours.nonce_r };
         let made = policy.and_then(|policy| {
-            let requested = RequestedChild::new(&ours.child, policy);
+            let requested = RequestedChild::new(&ours.child, policy, record);
             keyed_child(record, &child_from_response(record, &requested, nonces, payloads, ctx)?)
         });
         match made {

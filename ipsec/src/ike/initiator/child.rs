@@ -33,7 +33,9 @@ impl Endpoint {
             if sas.is_empty() {
                 return Some((policy, None));
             }
-            let pair = remainder.next((&policy.local_ts, &policy.remote_ts), &sas).filter(|_| has_room)?;
+            let local = policy.local_selectors(&[record.path.local.ip()]);
+            let remote = policy.remote_selectors(&[record.path.peer.ip()]);
+            let pair = remainder.next((&local, &remote), &sas).filter(|_| has_room)?;
             Some((policy, Some(pair)))
         })
     }
@@ -49,7 +51,9 @@ impl Endpoint {
         let preferred = self.sas.get(&record.spi).and_then(|sa| sa.child_ke.get(&policy.name)?.group);
         let allowed = |group: &_| esp.iter().any(|suite| suite.group.is_none_or(|own| own == *group));
         let group = preferred.filter(allowed).or(esp.first()?.group);
-        let selectors = (&policy.local_ts[..], &policy.remote_ts[..]);
+        let local = policy.local_selectors(&[record.path.local.ip()]);
+        let remote = policy.remote_selectors(&[record.path.peer.ip()]);
+        let selectors = (&local[..], &remote[..]);
         let selectors = pair.as_ref().map_or(selectors, |(ours, theirs)| (from_ref(ours), from_ref(theirs)));
         let wanted = (&esp[..], group, record.suite.additional);
         let (payloads, child) =
@@ -105,7 +109,13 @@ impl Endpoint {
         let nonce_r = payloads.nonce().filter(|nonce| nonce.fits(record.suite.prf));
         let made = policy.zip(nonce_r).and_then(|(policy, nonce_r)| {
             let nonces = Nonces { initiator: &requested.nonce, responder: &nonce_r.0 };
-            child_from_response(record, &RequestedChild::new(requested, policy), nonces, payloads, ctx)
+            child_from_response(
+                record,
+                &RequestedChild::new(requested, policy, record),
+                nonces,
+                payloads,
+                ctx,
+            )
         });
         // As in a rekey, the peer may have created a Child SA that we cannot accept.
         let Some(half_made) = made else { return Conclusion::protocol_violation() };

@@ -164,6 +164,17 @@ impl Endpoint {
         }
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
         let mut record = new_record(half_open, connection, peer_id.clone(), datagram, payloads, ctx);
+        // Only IKE_SA_INIT has shown that the peer receives packets at its address.
+        if connection.routes_unknown_peers(gateway.dialect)
+            && record.path.peer.ip() != half_open.path.peer.ip()
+        {
+            let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
+            let refused = (
+                Some(record.peer_id),
+                "the peer's address is a traffic selector, and changed after IKE_SA_INIT",
+            );
+            return self.fail(header, datagram, answer, refused);
+        }
         if older.iter().any(|other| has_overtaken(other, &record, ctx)) {
             let answer = Payloads::default().with(Notify::bare(NotifyType::AUTHENTICATION_FAILED));
             let refused =

@@ -1,6 +1,6 @@
 //! Finds the reasons why a machine cannot enforce a gateway configuration.
 //!
-//! Pools and `remote_ts` are routed into the TUN device, and the kernel prefers the longest prefix:
+//! Pools and the destinations of children are routed into the TUN device, and the kernel prefers the longest prefix:
 //!
 //! | routed network | result | fatal |
 //! |---|---|---|
@@ -14,7 +14,7 @@
 
 use std::net::IpAddr;
 
-use ipsec::policy::{Gateway, Network, PeerAddress, Selector};
+use ipsec::policy::{Dialect, Gateway, Network, PeerAddress, Selector};
 use raft::state::State;
 
 use super::host::{Host, is_host_address};
@@ -44,8 +44,12 @@ struct Routed<'a> {
 /// Returns the conflicts between `gateway` and a machine in a cluster whose members have these `advertise` addresses.
 pub fn conflicts(gateway: &Gateway, host: &Host, members: &[Advertised]) -> Vec<Conflict> {
     let mut found = Vec::new();
+    // Since version 2, packets to a member bypass the routes. Only its link must stay reachable.
+    let is_connected = |ip| host.connected.iter().any(|&(own, prefix)| masked(own, prefix).contains(ip));
+    let members = members.iter().filter(|(_, ip)| gateway.dialect < Dialect::V2 || is_connected(*ip));
+    let members: Vec<Advertised> = members.cloned().collect();
     for routed in routed(gateway) {
-        found.extend(conflict(&routed, host, members).map(|(fatal, problem)| Conflict {
+        found.extend(conflict(&routed, host, &members).map(|(fatal, problem)| Conflict {
             fatal,
             text: format!("{}: {} {problem}", routed.key, routed.network),
         }));
@@ -141,9 +145,10 @@ fn routed(gateway: &Gateway) -> Vec<Routed<'_>> {
     }
     for connection in &gateway.connections {
         for child in &connection.children {
-            let key = format!("connections.{}.children.{}.remote_ts", connection.name, child.name);
+            let key = if child.routing.routes.is_some() { "routes" } else { "remote_ts" };
+            let key = format!("connections.{}.children.{}.{key}", connection.name, child.name);
             let routed = |network| Routed { network, key: key.clone(), local_ts: &child.local_ts };
-            all.extend(child.remote_ts.iter().flat_map(prefixes).map(routed));
+            all.extend(connection.destinations(child, gateway.dialect).iter().flat_map(prefixes).map(routed));
         }
     }
     all

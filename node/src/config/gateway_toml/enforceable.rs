@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use ipsec::limits::{CHILDREN_PER_IKE_SA, PROPOSALS_MAX, SUBNETS_MAX};
-use ipsec::policy::{Connection, Network, Pool, Selector};
+use ipsec::policy::{Connection, Dialect, Network, Pool, Selector, Start};
 
 use super::Compiler;
 use crate::config::diagnostic::{Code, Diagnostic};
@@ -22,15 +22,17 @@ const RESERVED: [(&str, Network); 4] = [
     ("link-local", Network { address: IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), prefix: 64 }),
 ];
 
+/// Returns a block that the host itself needs, with its name, if the selector's addresses contain one.
+pub(super) fn reserved_block(selector: &Selector) -> Option<(&'static str, Network)> {
+    let addresses = Selector::addresses(selector.start, selector.end);
+    RESERVED.into_iter().find(|(_, block)| addresses.covers(&Selector::network(*block)))
+}
+
 impl Compiler<'_> {
-    /// Checks a pool network or a `remote_ts` entry, which every node routes into its TUN device.
+    /// Checks a pool network, a route or a `remote_ts` entry, which every node routes into its TUN device.
     pub(super) fn routable(&self, selector: &Selector, span: &Range<usize>) {
         let addresses = Selector::addresses(selector.start, selector.end);
-        let Some((name, block)) =
-            RESERVED.iter().find(|(_, block)| addresses.covers(&Selector::network(*block)))
-        else {
-            return;
-        };
+        let Some((name, block)) = reserved_block(selector) else { return };
         let text = match addresses.as_network().filter(|network| network.prefix == 0) {
             Some(_) => format!("{addresses} would replace the default route of every node"),
             None => format!("{addresses} would route the {name} block {block} into a tunnel"),
@@ -52,8 +54,11 @@ impl Compiler<'_> {
     pub(super) fn enforceable(&self, connections: &[(Range<usize>, Connection)], pools: &[Pool]) {
         let children = connections.iter().flat_map(|(_, connection)| &connection.children);
         let leased = pools.iter().flat_map(|pool| &pool.addresses).map(|network| Selector::network(*network));
-        let routed: Vec<Selector> =
-            children.flat_map(|child| child.remote_ts.clone()).chain(leased).collect();
+        // Since version 2, IKE and ESP bypass the routes.
+        let routed: Vec<Selector> = match self.dialect {
+            Dialect::V1 => children.flat_map(|child| child.remote_ts.clone()).chain(leased).collect(),
+            _ => Vec::new(),
+        };
         for (span, connection) in connections {
             let name = &connection.name;
             let error = |text: String| self.notes.error(Code::Unenforceable, span.clone(), text);
@@ -64,6 +69,15 @@ impl Compiler<'_> {
                 error(format!(
                     "remote.address {peer} of connection {name:?} is inside {network}: IKE and ESP would be routed into the tunnel"
                 ));
+            }
+            for child in connection.children.iter().filter(|child| connection.start_of(child) == Start::Trap)
+            {
+                if self.dialect >= Dialect::V2 && connection.destinations(child, self.dialect).is_empty() {
+                    warn(format!(
+                        "no packet can start child {:?} of connection {name:?}: nothing is routed into it",
+                        child.name
+                    ));
+                }
             }
             let local_ts = connection.children.iter().flat_map(|child| &child.local_ts);
             let subnets = local_ts.filter_map(Selector::as_network).collect::<BTreeSet<_>>().len();

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
+use ipsec::policy::Gateway;
 use ipsec::types::{Epoch, Segment, Spi};
 use raft::state::{State, Touched};
 use raft::{Applied, Cluster};
@@ -14,8 +15,10 @@ use tokio::sync::mpsc;
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::config::active::CurrentGateway;
-use crate::datapath::owner_sync::remote_of;
+use crate::datapath::destinations::ChildRoutes;
+use crate::datapath::directory::Directory;
 use crate::datapath::traps::Trap;
+use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{HealthCode, Observe};
 use crate::steering::Filter;
 use crate::steering::filter_handle::FilterRequest;
@@ -26,6 +29,7 @@ const REBUILD_DELAY: Duration = Duration::from_millis(500);
 /// Waits until this node is a member, then syncs the filter until the cluster shuts down.
 pub async fn run(
     filter: Filter,
+    directory: Directory,
     member: MemberWatch,
     gateway: CurrentGateway,
     observe: Observe,
@@ -35,8 +39,15 @@ pub async fn run(
     let mut applied = cluster.applied();
     let mut enforced = gateway.enforced();
     enforced.mark_changed();
-    let mut sync =
-        FilterSync { filter, cluster, opened: IncomingSegments::default(), known: BTreeSet::new() };
+    let mut sync = FilterSync {
+        filter,
+        directory,
+        cluster,
+        routes: ChildRoutes::default(),
+        opened: IncomingSegments::default(),
+        known: BTreeSet::new(),
+    };
+    sync.routes.update(&gateway.load());
     let mut done = sync.sync_all();
     loop {
         // Updates are incremental, so a failed one requires a rebuild.
@@ -53,14 +64,16 @@ pub async fn run(
                 Err(RecvError::Closed) => return,
             },
             Some(request) = requests.recv() => sync.handle_request(request),
-            Ok(()) = enforced.changed() => sync.sync_traps(&Trap::from_config(&gateway.load())),
+            Ok(()) = enforced.changed() => sync.reconfigure(&gateway.load()),
         };
     }
 }
 
 struct FilterSync {
     filter: Filter,
+    directory: Directory,
     cluster: Cluster,
+    routes: ChildRoutes,
     opened: IncomingSegments,
     known: BTreeSet<Spi>,
 }
@@ -70,6 +83,13 @@ impl FilterSync {
         self.filter.clear()?;
         self.sync_traps(traps)?;
         self.sync_all()
+    }
+
+    fn reconfigure(&mut self, gateway: &Gateway) -> io::Result<()> {
+        if self.routes.update(gateway) {
+            self.sync_all()?;
+        }
+        self.sync_traps(&Trap::from_config(gateway))
     }
 
     fn sync_all(&mut self) -> io::Result<()> {
@@ -122,12 +142,14 @@ impl FilterSync {
             grant.state.is_served() && grant.owner.is_some_and(|owner| owner.node == self.cluster.node())
         };
         let opened = |segment: &Segment| self.opened.0.contains_key(segment);
-        let admitted = Segment::all().filter(|segment| is_owned(segment) || opened(segment)).collect();
+        let admitted: BTreeSet<Segment> =
+            Segment::all().filter(|segment| is_owned(segment) || opened(segment)).collect();
+        self.directory.set_admitted(|segment| admitted.contains(&segment), SystemClock.now());
         self.filter.set_owned(admitted)
     }
 
     fn sync_networks(&mut self, state: &State, spis: impl Iterator<Item = Spi>) -> io::Result<()> {
-        let sas: BTreeMap<_, _> = spis.map(|spi| (spi, remote_of(state, spi))).collect();
+        let sas: BTreeMap<_, _> = spis.map(|spi| (spi, self.routes.destinations(state, spi))).collect();
         for (spi, remote) in &sas {
             if remote.is_empty() {
                 self.known.remove(spi)

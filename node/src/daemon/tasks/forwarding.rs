@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a segment or member changes, a probe returns or fails ─> members and owners
-//!   an IKE SA changes ─────────────────────────────────────> its prefixes
+//!   an IKE SA or its configured routes change ─────────────> its prefixes
 //!   a device changes, or an update fails ──────────────────> the table is built again
 //!   several times per lease, while it is valid ────────────> forwarding is extended
 //! ```
@@ -26,8 +26,9 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::{Method, Rpc};
+use crate::config::active::CurrentGateway;
 use crate::datapath::DatapathHandle;
-use crate::datapath::owner_sync::remote_of;
+use crate::datapath::destinations::ChildRoutes;
 use crate::io::packet::FRAME_LEN_MAX;
 use crate::observe::{HealthCode, Observe};
 use crate::proto::MacAddresses;
@@ -55,6 +56,7 @@ const REQUEST_QUEUE_LEN: usize = 16;
 pub struct ForwardingContext {
     pub member: MemberWatch,
     pub rpc: Rpc,
+    pub gateway: CurrentGateway,
     pub worker: DatapathHandle,
     pub observe: Observe,
     pub ports: PortWatch,
@@ -95,6 +97,7 @@ fn spawn(
         cluster,
         control: Handle::current(),
         peers: Peers::default(),
+        routes: ChildRoutes::default(),
         exchanges: JoinSet::new(),
         wanted: PerSide::default(),
         failure: None,
@@ -121,6 +124,7 @@ struct Forwarding {
     /// The runtime for RPC calls.
     control: Handle,
     peers: Peers,
+    routes: ChildRoutes,
     exchanges: JoinSet<(NodeId, Option<MacAddresses>)>,
     /// The ports of the last attempt to build the table.
     wanted: PerSide<Option<Port>>,
@@ -133,6 +137,8 @@ impl Forwarding {
         let (mut applied, replies) = (self.cluster.applied(), self.forwarder.replies());
         let (mut refresh, mut probes) = (interval(REFRESH_INTERVAL), interval(PROBE_INTERVAL));
         let mut frame = [0; FRAME_LEN_MAX];
+        let mut enforced = self.context.gateway.enforced();
+        enforced.mark_changed();
         loop {
             let result = tokio::select! {
                 notification = applied.recv() => match notification {
@@ -140,6 +146,10 @@ impl Forwarding {
                     notification => self.on_applied(notification.ok(), &mut applied),
                 },
                 _ = refresh.tick(), if self.forwarder.is_installed() => self.refresh(),
+                Ok(()) = enforced.changed() => {
+                    let is_changed = self.routes.update(&self.context.gateway.load());
+                    if is_changed { self.sync_all_sas() } else { Ok(()) }
+                }
                 _ = probes.tick() => self.on_tick(),
                 () = self.context.ports.changed() => self.reconcile(),
                 Some((from, theirs, reply)) = requests.recv() => self.on_request(from, &theirs, reply),
@@ -313,7 +323,8 @@ impl Forwarding {
 
     fn sync_sas(&mut self, state: &State, spis: BTreeSet<Spi>) -> io::Result<()> {
         for batch in Vec::from_iter(spis).chunks(BATCH_MAX) {
-            self.forwarder.set_remote_selectors(batch.iter().map(|&spi| (spi, remote_of(state, spi))))?;
+            self.forwarder
+                .set_remote_selectors(batch.iter().map(|&spi| (spi, self.routes.destinations(state, spi))))?;
         }
         Ok(())
     }

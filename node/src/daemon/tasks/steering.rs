@@ -17,18 +17,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use ipsec::policy::{Gateway, Network};
 use ipsec::types::Segment;
 use tokio::sync::{Mutex, watch};
 
 use crate::cluster::member_watch::MemberWatch;
+use crate::cluster::rpc::Rpc;
 use crate::config::active::CurrentGateway;
-use crate::config::networks::cover;
 use crate::daemon::tasks::host::HostMonitor;
+use crate::daemon::tasks::peer_routes;
 use crate::datapath::DatapathHandle;
 use crate::observe::{HealthCode, Observe};
 use crate::segment::supervisor::Mailboxes;
-use crate::steering::{Entitled, Probe, RouteManager, Steering, SteeringError};
+use crate::steering::{Entitled, Probe, RouteManager, RoutePlan, Steering, SteeringError};
 
 /// Interval for checking the lease. Changes of segment 0 are signalled immediately.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -46,6 +46,7 @@ const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct SteeringContext {
     pub member: MemberWatch,
+    pub rpc: Rpc,
     pub worker: DatapathHandle,
     pub gateway: CurrentGateway,
     pub mailboxes: Mailboxes,
@@ -73,6 +74,7 @@ pub async fn run(
     let routes = Mutex::new(routes);
     tokio::select! {
         never = route(&routes, &context) => match never {},
+        never = peer_routes::run(&routes, &context) => match never {},
         never = host.run(&routes, &context.observe) => match never {},
         never = task.run() => match never {},
         _ = stop.changed() => {}
@@ -87,7 +89,8 @@ async fn route(routes: &Mutex<RouteManager>, context: &SteeringContext) -> Infal
     loop {
         context.gateway.wait_for_pending().await;
         let Some(next) = context.gateway.pending() else { continue };
-        let routed = routes.lock().await.set(&networks(&next)).await;
+        let members = context.member.get().map(|cluster| peer_routes::member_addresses(&cluster.state()));
+        let routed = routes.lock().await.apply(RoutePlan::of(&next), members.unwrap_or_default()).await;
         match routed {
             Ok(()) => context.gateway.enforce(next),
             Err(error) => {
@@ -195,16 +198,4 @@ impl AddressTask<'_> {
             texts.collect::<Vec<_>>().join("; ")
         });
     }
-}
-
-/// Returns the networks behind tunnels: the pools and the remote networks of Child SAs.
-fn networks(gateway: &Gateway) -> Vec<Network> {
-    let pools = gateway.pools.iter().flat_map(|pool| pool.addresses.iter().copied());
-    let children = gateway.connections.iter().flat_map(|connection| &connection.children);
-    let selectors = children.flat_map(|child| &child.remote_ts);
-    let remote = selectors.filter_map(|selector| cover(selector.start, selector.end)).flatten();
-    let mut all: Vec<Network> = pools.chain(remote).collect();
-    all.sort();
-    all.dedup();
-    all
 }

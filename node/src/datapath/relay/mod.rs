@@ -179,6 +179,19 @@ impl<C: Clock> WorkerCore<C> {
         }
     }
 
+    /// Like `pass_on`, for a packet from the TUN device.
+    pub fn pass_on_inner(&mut self, segment: Segment, tos: u8, seen_by_all: bool, packet: &[u8]) {
+        let payload = RelayPayload::Inner;
+        if seen_by_all || !self.shared_mac.inside || !self.relay.is_other_workers(segment) {
+            return self.pass_on(segment, payload, tos, seen_by_all, packet);
+        }
+        // The other worker takes a handed-off packet for one that every node has seen, so this one goes as a relayed
+        // frame. The additional hop is the one between the workers.
+        let header = Header { payload, hops: frame::HOPS_MAX + 1, tos, segment, epoch: Epoch(0) };
+        self.stats.handed_off += 1;
+        self.relay.workers.push_packet(&header, packet);
+    }
+
     /// Relays the inner packets of a flow to the owner of `segment`.
     pub fn relay_inner<P: Packets>(&mut self, segment: Segment, flow: &Flow, packets: &mut P) {
         while let Some(packet) = packets.next() {

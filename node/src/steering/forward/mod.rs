@@ -30,13 +30,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipsec::policy::Selector;
 use ipsec::types::{Segment, Spi};
 
 pub use super::neighbour::Mac;
 pub use peers::{PROBE_INTERVAL, Peers, Probe};
 pub use ports::{Ingress, PerSide, Port, PortWatch};
 
+use crate::datapath::destinations::Destination;
 use crate::io::nftables::{Change, Count, Element, Table};
 use crate::io::packet::{Frames, PacketSocket, TEST_ETHERTYPE};
 use prefixes::Prefixes;
@@ -162,7 +162,7 @@ impl Forwarder {
     /// the SA.
     pub fn set_remote_selectors(
         &mut self,
-        sas: impl Iterator<Item = (Spi, Vec<Selector>)>,
+        sas: impl Iterator<Item = (Spi, Vec<impl Into<Destination>>)>,
     ) -> io::Result<()> {
         if self.ports[Ingress::Inside].is_none() {
             return Ok(());

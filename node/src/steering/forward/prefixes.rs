@@ -1,4 +1,4 @@
-//! The segment of each inner prefix, from the remote selectors of all IKE SAs. No I/O.
+//! The segment of each inner prefix, from the destinations of all IKE SAs. No I/O.
 //!
 //! Selectors are split into prefixes as in `ipsec::esp::Routes`, so the longest match is the one that the relay finds.
 //! An update takes time in proportion to the selectors that change.
@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use ipsec::policy::{Network, Selector};
+use ipsec::policy::Network;
 use ipsec::types::{Segment, Spi};
 
 use crate::config::networks::cover;
+use crate::datapath::destinations::Destination;
 
 /// The first prefix in the order of `Network`.
 const LOWEST: Network = Network { address: std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), prefix: 0 };
@@ -18,7 +19,8 @@ const LOWEST: Network = Network { address: std::net::IpAddr::V4(Ipv4Addr::UNSPEC
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     Segment(Segment),
-    /// SAs of several segments have the prefix. The choice depends on their other selectors and age, and is left to the relay.
+    /// SAs of several segments have the prefix with the lowest priority value. The choice depends on their other
+    /// selectors and age, and is left to the relay.
     Relay,
 }
 
@@ -44,27 +46,36 @@ impl Length {
     }
 }
 
-/// Each pair of an IKE SA and one of its prefixes, in both orders.
+/// Each pair of an IKE SA and one of its prefixes, with its priority, in both orders.
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
-    by_sa: BTreeSet<(Spi, Network)>,
-    by_prefix: BTreeSet<(Network, Spi)>,
+    by_sa: BTreeSet<(Spi, Network, u32)>,
+    by_prefix: BTreeSet<(Network, u32, Spi)>,
     /// The number of pairs with each length.
     lengths: BTreeMap<Length, usize>,
 }
 
 impl Prefixes {
     /// Replaces the remote selectors of these SAs, and returns the prefixes whose target has changed.
-    pub(super) fn set(&mut self, sas: impl Iterator<Item = (Spi, Vec<Selector>)>) -> Vec<PrefixChange> {
+    pub(super) fn set(
+        &mut self,
+        sas: impl Iterator<Item = (Spi, Vec<impl Into<Destination>>)>,
+    ) -> Vec<PrefixChange> {
         let mut before: BTreeMap<Network, Option<Target>> = BTreeMap::new();
         for (spi, remote) in sas {
-            let known = self.by_sa.range((spi, LOWEST)..).take_while(|(other, _)| *other == spi);
-            let old: BTreeSet<Network> = known.map(|(_, prefix)| *prefix).collect();
-            let new =
-                remote.iter().filter_map(|selector| cover(selector.start, selector.end)).flatten().collect();
-            for &prefix in old.symmetric_difference(&new) {
-                before.entry(prefix).or_insert_with(|| self.target(prefix));
-                self.set_pair(spi, prefix, !old.contains(&prefix));
+            let known = self.by_sa.range((spi, LOWEST, 0)..).take_while(|(other, ..)| *other == spi);
+            let old: BTreeSet<(Network, u32)> =
+                known.map(|&(_, prefix, priority)| (prefix, priority)).collect();
+            let prefixes = |Destination { selector, priority }| {
+                cover(selector.start, selector.end)
+                    .into_iter()
+                    .flatten()
+                    .map(move |prefix| (prefix, priority))
+            };
+            let new = remote.into_iter().map(Into::into).flat_map(prefixes).collect();
+            for &pair in old.symmetric_difference(&new) {
+                before.entry(pair.0).or_insert_with(|| self.target(pair.0));
+                self.set_pair(spi, pair, !old.contains(&pair));
             }
         }
         self.lengths.retain(|_, pairs| *pairs > 0);
@@ -79,16 +90,16 @@ impl Prefixes {
 
     /// Returns each SA once for each of its prefixes.
     pub(super) fn sas(&self) -> impl Iterator<Item = Spi> {
-        self.by_sa.iter().map(|(spi, _)| *spi)
+        self.by_sa.iter().map(|(spi, ..)| *spi)
     }
 
-    fn set_pair(&mut self, spi: Spi, prefix: Network, is_present: bool) {
+    fn set_pair(&mut self, spi: Spi, (prefix, priority): (Network, u32), is_present: bool) {
         if is_present {
-            self.by_sa.insert((spi, prefix));
-            self.by_prefix.insert((prefix, spi));
+            self.by_sa.insert((spi, prefix, priority));
+            self.by_prefix.insert((prefix, priority, spi));
         } else {
-            self.by_sa.remove(&(spi, prefix));
-            self.by_prefix.remove(&(prefix, spi));
+            self.by_sa.remove(&(spi, prefix, priority));
+            self.by_prefix.remove(&(prefix, priority, spi));
         }
         if let Some(length) = Length::of_network(prefix) {
             let pairs = self.lengths.entry(length).or_default();
@@ -97,9 +108,10 @@ impl Prefixes {
     }
 
     fn target(&self, prefix: Network) -> Option<Target> {
+        let &(_, best, _) = self.by_prefix.range((prefix, 0, Spi(0))..).next()?;
         // The segment is the top byte of the SPI, so the first and the last SA have the lowest and the highest one.
-        let sas = self.by_prefix.range((prefix, Spi(0))..=(prefix, Spi(u64::MAX)));
-        let mut segments = sas.map(|(_, spi)| spi.segment());
+        let sas = self.by_prefix.range((prefix, best, Spi(0))..=(prefix, best, Spi(u64::MAX)));
+        let mut segments = sas.map(|(.., spi)| spi.segment());
         let first = segments.next()?;
         let is_unique = segments.next_back().is_none_or(|last| last == first);
         Some(if is_unique { Target::Segment(first) } else { Target::Relay })
@@ -111,6 +123,7 @@ mod tests {
     use std::net::IpAddr;
 
     use ipsec::esp::Routes;
+    use ipsec::policy::Selector;
     use proptest::prelude::*;
 
     use super::*;
@@ -127,8 +140,23 @@ mod tests {
         assert_eq!(prefixes.set([sa(1)].into_iter()).len(), 1);
         assert_eq!(prefixes.set([sa(1)].into_iter()), []);
         assert_eq!(prefixes.set([sa(2), (Spi(1), Vec::new())].into_iter()), [], "an IKE SA rekey");
-        assert_eq!(prefixes.set([(Spi(2), Vec::new())].into_iter()).len(), 1);
+        assert_eq!(prefixes.set([(Spi(2), Vec::<Destination>::new())].into_iter()).len(), 1);
         assert!(prefixes.network_lengths().is_empty() && prefixes.sas().next().is_none());
+    }
+
+    #[test]
+    fn prefix_follows_the_lowest_priority_value() {
+        let mut prefixes = Prefixes::default();
+        let mut set = |segment: u64, priorities: &[u32]| {
+            let selector = Selector::addresses(ip(8), ip(15));
+            let destinations: Vec<_> =
+                priorities.iter().map(|&priority| Destination { selector, priority }).collect();
+            prefixes.set([(Spi(segment << 56 | 1), destinations)].into_iter()).pop().and_then(|it| it.after)
+        };
+        assert_eq!(set(2, &[20]), Some(Target::Segment(Segment(2))));
+        assert_eq!(set(1, &[10]), Some(Target::Segment(Segment(1))));
+        assert_eq!(set(1, &[20]), Some(Target::Relay));
+        assert_eq!(set(1, &[]), Some(Target::Segment(Segment(2))));
     }
 
     proptest! {

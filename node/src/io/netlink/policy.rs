@@ -1,0 +1,199 @@
+//! Policy routing: rules (ip-rule(8)), and routes with their next hops in any table.
+
+use std::future;
+use std::net::IpAddr;
+
+use futures_util::TryStreamExt;
+use ipsec::policy::Network;
+use rtnetlink::IpVersion;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteNextHopFlags, RouteScope,
+    RouteVia,
+};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+
+use super::{
+    Netlink, NetlinkError, ROUTE_PROTOCOL, Route, RouteEntry, Via, errno, host_prefix, ignore_not_found,
+    read_route, request_error, write_route,
+};
+
+pub const TABLE_MAIN: u8 = RouteHeader::RT_TABLE_MAIN;
+
+/// A rule that pontoon added: it looks these packets up in a table, and continues if that has no route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rule {
+    pub priority: u32,
+    pub table: u8,
+    pub packets: Packets,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Packets {
+    /// The host's own packets of an IP protocol, from a port if one is given.
+    Own { ipv6: bool, protocol: u8, port: Option<u16> },
+    /// The host's own packets to an address.
+    OwnTo(IpAddr),
+    /// Own and forwarded packets from a network.
+    From(Network),
+}
+
+/// A unicast or blackhole route with one next hop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TableRoute {
+    pub table: u8,
+    pub route: Route,
+    /// The address of the router of `Via::Gateway`, and whether it is declared to be on the link.
+    pub router: Option<(IpAddr, bool)>,
+}
+
+impl Netlink {
+    /// Returns pontoon's rules.
+    pub async fn rules(&self) -> Result<Vec<Rule>, NetlinkError> {
+        let mut request = self.handle.rule().get(IpVersion::V4);
+        request.message_mut().header.family = AddressFamily::Unspec;
+        match request.execute().try_collect::<Vec<RuleMessage>>().await {
+            Ok(messages) => Ok(messages.iter().filter_map(read_rule).collect()),
+            // A kernel without policy routing has no rules.
+            Err(error) if errno(&error) == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
+            Err(error) => Err(request_error("list the routing rules".into(), error)),
+        }
+    }
+
+    pub async fn add_rule(&self, rule: Rule) -> Result<(), NetlinkError> {
+        let mut request = self.handle.rule().add();
+        *request.message_mut() = write_rule(rule);
+        let operation = || format!("add a routing rule with priority {}", rule.priority);
+        request.execute().await.map_err(|error| request_error(operation(), error))
+    }
+
+    /// Removes a rule. Succeeds if the rule does not exist.
+    pub async fn remove_rule(&self, rule: Rule) -> Result<(), NetlinkError> {
+        match self.handle.rule().del(write_rule(rule)).execute().await {
+            Err(error) if errno(&error) != Some(libc::ENOENT) => {
+                Err(request_error(format!("remove a routing rule with priority {}", rule.priority), error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the routes of all tables that satisfy `wanted`, which also gets the protocol of the route. A multipath
+    /// route is listed with its first working next hop.
+    pub async fn table_routes(
+        &self,
+        wanted: impl Fn(&TableRoute, u8) -> bool,
+    ) -> Result<Vec<TableRoute>, NetlinkError> {
+        let mut routes = Vec::new();
+        let collect = |message: RouteMessage| {
+            let protocol = message.header.protocol.into();
+            routes.extend(read_table_route(message).filter(|route| wanted(route, protocol)));
+            future::ready(Ok(()))
+        };
+        let dump = self.handle.route().get(RouteMessage::default()).execute().try_for_each(collect);
+        dump.await.map_err(|error| request_error("list the routes".into(), error))?;
+        Ok(routes)
+    }
+
+    /// Adds a route, or replaces the one in its table with the same network and metric.
+    pub async fn put_table_route(&self, route: TableRoute) -> Result<(), NetlinkError> {
+        let operation = || format!("add a route to {} to table {}", route.route.to, route.table);
+        let request = self.handle.route().add(write_table_route(route)).replace();
+        request.execute().await.map_err(|error| request_error(operation(), error))
+    }
+
+    /// Removes a route. Succeeds if the route does not exist.
+    pub async fn remove_table_route(&self, route: TableRoute) -> Result<(), NetlinkError> {
+        let operation = || format!("remove the route to {} from table {}", route.route.to, route.table);
+        ignore_not_found(self.handle.route().del(write_table_route(route)).execute().await)
+            .map_err(|error| request_error(operation(), error))
+    }
+}
+
+fn write_rule(Rule { priority, table, packets }: Rule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    let RuleMessage { header, attributes, .. } = &mut message;
+    (header.table, header.action) = (table, RuleAction::ToTable);
+    attributes.extend([RuleAttribute::Priority(priority), RuleAttribute::Protocol(ROUTE_PROTOCOL.into())]);
+    let own = RuleAttribute::Iifname("lo".into());
+    let ipv6 = match packets {
+        Packets::Own { ipv6, protocol, port } => {
+            attributes.extend([own, RuleAttribute::IpProtocol(protocol.into())]);
+            attributes.extend(
+                port.map(|port| RuleAttribute::SourcePortRange(RulePortRange { start: port, end: port })),
+            );
+            ipv6
+        }
+        Packets::OwnTo(ip) => {
+            header.dst_len = host_prefix(ip);
+            attributes.extend([own, RuleAttribute::Destination(ip)]);
+            ip.is_ipv6()
+        }
+        Packets::From(network) => {
+            header.src_len = network.prefix;
+            attributes.push(RuleAttribute::Source(network.address));
+            network.address.is_ipv6()
+        }
+    };
+    header.family = if ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
+    message
+}
+
+/// Returns `None` for a rule that `write_rule` did not write.
+fn read_rule(message: &RuleMessage) -> Option<Rule> {
+    let header = &message.header;
+    let (mut is_ours, mut priority, mut packets, mut protocol, mut port) = (false, 0, None, None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::Protocol(origin) => is_ours = u8::from(*origin) == ROUTE_PROTOCOL,
+            RuleAttribute::Priority(value) => priority = *value,
+            RuleAttribute::IpProtocol(number) => protocol = Some(u8::from(*number)),
+            RuleAttribute::SourcePortRange(range) => port = Some(range.start),
+            RuleAttribute::Destination(ip) => packets = Some(Packets::OwnTo(*ip)),
+            RuleAttribute::Source(ip) => {
+                packets = Some(Packets::From(Network { address: *ip, prefix: header.src_len }));
+            }
+            _ => {}
+        }
+    }
+    let ipv6 = header.family == AddressFamily::Inet6;
+    let packets = packets.or(protocol.map(|protocol| Packets::Own { ipv6, protocol, port }))?;
+    is_ours.then_some(Rule { priority, table: header.table, packets })
+}
+
+fn write_table_route(TableRoute { table, route, router }: TableRoute) -> RouteMessage {
+    let mut message = write_route(RouteEntry { route, protocol: ROUTE_PROTOCOL, source: None });
+    message.header.table = table;
+    if let Some((router, is_on_link)) = router {
+        message.header.flags.set(RouteFlags::Onlink, is_on_link);
+        message.attributes.push(match router.is_ipv4() == route.to.address.is_ipv4() {
+            true => RouteAttribute::Gateway(router.into()),
+            false => RouteAttribute::Via(router.into()),
+        });
+    } else if route.via != Via::Blackhole {
+        message.header.scope = RouteScope::Link;
+    }
+    message
+}
+
+fn read_table_route(mut message: RouteMessage) -> Option<TableRoute> {
+    let table = std::mem::replace(&mut message.header.table, TABLE_MAIN);
+    let entries = read_route(&message);
+    let (mut at, mut attributes) = (0, &message.attributes);
+    let mut is_on_link = message.header.flags.contains(RouteFlags::Onlink);
+    for attribute in &message.attributes {
+        if let RouteAttribute::MultiPath(paths) = attribute {
+            let down = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
+            at = paths.iter().position(|path| !path.flags.intersects(down)).unwrap_or(0);
+            let path = paths.get(at)?;
+            (attributes, is_on_link) = (&path.attributes, path.flags.contains(RouteNextHopFlags::Onlink));
+        }
+    }
+    let router = attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
+        RouteAttribute::Gateway(RouteAddress::Inet6(ip)) | RouteAttribute::Via(RouteVia::Inet6(ip)) => {
+            Some(IpAddr::V6(*ip))
+        }
+        _ => None,
+    });
+    Some(TableRoute { table, route: entries.get(at)?.route, router: router.map(|ip| (ip, is_on_link)) })
+}
