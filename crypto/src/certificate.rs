@@ -22,7 +22,7 @@ use x509_parser::asn1_rs::{Any, Oid, oid};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-pub use name::{name_text, same_name};
+pub use name::{NameAttribute, name_attributes, name_text, same_name};
 pub use revocation::{CrlError, IssuerId, RevocationList, Revocations};
 pub use trust::{CertificationPath, ChainError, PathLink, RevocationPolicy, TrustStore};
 

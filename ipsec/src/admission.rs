@@ -85,9 +85,7 @@ pub fn admit<'a>(gateway: &'a Gateway, record: &IkeRecord, utc: Millis) -> Resul
     check_peer(connection, record)?;
     check_method(connection, record, utc)?;
     check_secrets(gateway, connection, record)?;
-    let pool = connection.pool.as_deref().and_then(|name| gateway.pool(name));
-    let networks = pool.map_or(&[][..], |pool| &pool.addresses);
-    let leasable = |ip: &IpAddr| networks.iter().any(|network| network.contains(*ip));
+    let leasable = |ip: &IpAddr| gateway.pools_of(connection).any(|pool| pool.contains(*ip));
     record.inner_addresses.iter().all(leasable).then_some(connection).ok_or(Denial::Lease)
 }
 
@@ -134,7 +132,7 @@ pub fn uses_replaced_secret(old: &Gateway, new: &Gateway, record: &IkeRecord) ->
     };
     let used = if record.secrets.is_empty() { inferred() } else { record.secrets.clone() };
     used.iter().any(|used| {
-        let digest = |gateway| used.counterpart(gateway, &record.peer_id).map(|secret| secret.digest);
+        let digest = |gateway| used.counterpart(gateway, record).map(|secret| secret.digest);
         digest(old) == Some(used.digest) && digest(new).is_some_and(|digest| digest != used.digest)
     })
 }
@@ -148,7 +146,7 @@ pub(crate) fn secrets_for(
 ) -> Vec<UsedSecret> {
     let own = secret_kind(connection).map(|kind| (kind, &[][..]));
     let wanted = own.into_iter().chain(ppk_id.map(|id| (SecretKind::Ppk, id)));
-    wanted.filter_map(|(kind, id)| UsedSecret::select(gateway, kind, &record.peer_id, id)).collect()
+    wanted.filter_map(|(kind, id)| UsedSecret::select(gateway, kind, record, id).into_iter().next()).collect()
 }
 
 /// Returns the addresses for which a `dynamic` remote selector stands: the leased ones, or else the peer's outer address.
@@ -157,11 +155,12 @@ pub(crate) fn peer_addresses(record: &IkeRecord, leases: &[IpAddr]) -> Vec<IpAdd
 }
 
 fn check_peer(connection: &Connection, record: &IkeRecord) -> Result<(), Denial> {
-    let (pattern, peer) = (&connection.remote_id, &record.peer_id);
+    let peer = &record.peer_id;
     // As initiator we record the configured identity, not the one that the certificate named.
-    let kind_fits =
-        record.certified.is_none() || pattern.is_of_kind(peer) || pattern.identity().as_ref() == Some(peer);
-    if !pattern.matches(peer) || !kind_fits {
+    let kind_fits = record.certified.is_none()
+        || connection.admits_type(peer)
+        || connection.peer_identity().as_ref() == Some(peer);
+    if !connection.admits(peer) || !kind_fits {
         return Err(Denial::Identity);
     }
     // Without MOBIKE the path follows a NAT mapping to any address, which says nothing about the configuration.
@@ -188,20 +187,23 @@ fn check_method(connection: &Connection, record: &IkeRecord, utc: Millis) -> Res
 fn check_secrets(gateway: &Gateway, connection: &Connection, record: &IkeRecord) -> Result<(), Denial> {
     let remains = |used: &UsedSecret| {
         let allowed = used.kind != SecretKind::Ppk || connection.ppk.allows(&used.ppk_id);
-        let now = used.counterpart(gateway, &record.peer_id).filter(|_| allowed);
+        let now = used.counterpart(gateway, record).filter(|_| allowed);
         // A wildcard entry with another value does not replace the peer's own entry: that one was removed.
         now.is_some_and(|now| {
             now.digest == used.digest
-                || now.pattern.is_exact()
+                || gateway.is_own_entry(used.kind, &now.pattern, &record.peer_id)
                 || gateway.has_secret_for(used.kind, &used.pattern)
         })
     };
     // These two also hold for records that do not name their secrets.
     let selectable = secret_kind(connection).is_none_or(|kind| {
-        record.secrets.iter().any(|used| used.kind == kind) || gateway.secret(kind, &record.peer_id).is_some()
+        record.secrets.iter().any(|used| used.kind == kind)
+            || gateway.secret(kind, &record.local_id, &record.peer_id).is_some()
     });
     let mut ppk_ids = gateway.ppks.iter().flat_map(|ppk| &ppk.ids);
-    let has_ppk = !connection.ppk.required || ppk_ids.any(|id| id.may_overlap(&connection.ppk.id));
+    let has_ppk = !connection.ppk.required
+        || connection.ppk.initiator_id().is_some_and(|id| gateway.ppk(id).is_some())
+        || ppk_ids.any(|id| id.may_overlap(&connection.ppk.id));
     (selectable && has_ppk && record.secrets.iter().all(remains)).then_some(()).ok_or(Denial::Secret)
 }
 

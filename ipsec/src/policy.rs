@@ -3,18 +3,30 @@
 //! The node builds a `Gateway` from the replicated configuration. Peers cannot change it.
 
 mod additional;
+mod dn;
 mod identity;
+mod index;
+mod matching;
+pub(crate) mod pool;
 mod ppk;
 mod remote_address;
 mod routing;
+mod secrets;
+pub(crate) mod selection;
 mod sizing;
 pub mod suites;
+mod typed;
 
 pub use additional::AdditionalKe;
 pub use identity::{IdKind, IdPattern, Identity};
+pub use index::Index;
+pub use matching::Matching;
+pub use pool::LeaseRange;
 pub use ppk::Ppk;
 pub use remote_address::{PeerAddress, PeerName, RemoteAddress};
 pub use routing::{Dynamic, Routing};
+pub(crate) use secrets::Found;
+pub use selection::Criteria;
 pub use sizing::Sizing;
 
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +44,9 @@ use crypto::prf::Prf;
 pub struct Gateway {
     pub revision: u64,
     pub dialect: Dialect,
-    /// In file order: the first connection that matches a peer is used.
+    pub matching: Matching,
+    pub index: Index,
+    /// In file order.
     pub connections: Vec<Connection>,
     pub pools: Vec<Pool>,
     pub secrets: Vec<SharedSecret>,
@@ -65,16 +79,19 @@ pub enum Dialect {
 #[derive(Clone, Debug)]
 pub struct Connection {
     pub name: String,
+    /// `Identity::ANY` stands for the identity that the peer requests, or else the service address.
     pub local_id: Identity,
     pub local_auth: Auth<Arc<Credential>>,
     /// The addresses to initiate to. Also restricts the peer's source address.
     pub remote_address: RemoteAddress,
     pub remote_id: IdPattern,
+    pub criteria: Criteria,
     pub remote_auth: Auth<Arc<TrustStore>>,
     pub ppk: Ppk,
     /// Acceptable IKE suites, best first; each a full product (a proposal of the peer may mix).
     pub ike: Vec<IkeProposal>,
-    pub pool: Option<String>,
+    /// The names of its pools. Empty if peers lease no address.
+    pub pools: Vec<String>,
     pub unique: Unique,
     pub sizing: Sizing,
     /// Idle time before a liveness check (DPD); 0 disables it.
@@ -108,7 +125,10 @@ pub struct Child {
 #[derive(Clone, Debug)]
 pub struct Pool {
     pub name: String,
+    /// The routed networks, including those that cover `ranges`.
     pub addresses: Vec<Network>,
+    /// The entries that are not whole networks. Their first and last addresses are leased too.
+    pub ranges: Vec<LeaseRange>,
     pub dns: Vec<IpAddr>,
     /// Domains that split-DNS clients resolve through these servers (RFC 8598).
     pub domains: Vec<String>,
@@ -301,7 +321,7 @@ impl Connection {
     /// Returns the address to initiate to and the required responder identity (`None`: any that `remote_id` allows).
     /// The error explains why the connection is responder-only.
     pub fn initiation_target(&self) -> Result<(&RemoteAddress, Option<Identity>), &'static str> {
-        if self.pool.is_some() {
+        if !self.pools.is_empty() {
             return Err("it has a pool, so only clients initiate it");
         }
         if matches!(self.remote_auth, Auth::Eap | Auth::Radius(_)) {
@@ -317,9 +337,10 @@ impl Connection {
         if !address.has_target() {
             return Err("its remote.address has only networks and ranges, and no host to initiate to");
         }
-        let id = self.remote_id.identity();
-        // The initiator computes its AUTH before the responder sends its identity (RFC 7296, 2.15).
-        if id.is_none() && (matches!(self.local_auth, Auth::Psk) || matches!(self.remote_auth, Auth::Psk)) {
+        let id = self.peer_identity();
+        // The initiator computes its AUTH before the responder sends its identity (RFC 7296, 2.15). With `Best`, our
+        // own identity also selects a key.
+        if id.is_none() && self.uses_psk() && self.criteria.matching != Matching::Best {
             return Err("its remote.id is not an exact identity, so no pre-shared key can be selected");
         }
         if self.ppk.required && self.ppk.initiator_id().is_none() {
@@ -331,67 +352,15 @@ impl Connection {
 
 impl Gateway {
     pub fn connection(&self, name: &str) -> Option<&Connection> {
-        self.connections.iter().find(|connection| connection.name == name)
-    }
-
-    pub fn pool(&self, name: &str) -> Option<&Pool> {
-        self.pools.iter().find(|pool| pool.name == name)
+        match &self.index.0 {
+            Some(index) => self.connections.get(*index.connections.get(name)?),
+            None => self.connections.iter().find(|connection| connection.name == name),
+        }
     }
 
     pub fn radius(&self, name: &str) -> Option<&Arc<Radius>> {
         self.radius.iter().find(|radius| radius.name == name)
     }
-
-    /// Returns the pre-shared key for a peer identity.
-    pub fn psk(&self, peer: &Identity) -> Option<&Secret> {
-        find_for_peer(&self.secrets, |secret| &secret.ids, peer).map(|(_, secret)| &secret.psk)
-    }
-
-    /// Returns the post-quantum pre-shared key with this PPK_ID.
-    pub fn ppk(&self, id: &[u8]) -> Option<&Secret> {
-        find_for_peer(&self.ppks, |secret| &secret.ids, &ppk::identity(id)).map(|(_, secret)| &secret.psk)
-    }
-
-    /// Returns the password hash of a user.
-    pub fn password(&self, user: &Identity) -> Option<&PasswordHash> {
-        find_for_peer(&self.users, |user| &user.ids, user).map(|(_, user)| &user.password)
-    }
-
-    /// Returns the secret of this kind for `id`, with the pattern that selects it.
-    pub(crate) fn secret(&self, kind: SecretKind, id: &Identity) -> Option<(&IdPattern, &[u8])> {
-        let keys = match kind {
-            SecretKind::Psk => &self.secrets,
-            SecretKind::Ppk => &self.ppks,
-            SecretKind::Password => {
-                let (pattern, user) = find_for_peer(&self.users, |user| &user.ids, id)?;
-                return Some((pattern, user.password.as_bytes()));
-            }
-        };
-        find_for_peer(keys, |key| &key.ids, id).map(|(pattern, key)| (pattern, key.psk.as_bytes()))
-    }
-
-    /// Returns true if a secret of this kind lists `pattern` in its `ids`.
-    pub(crate) fn has_secret_for(&self, kind: SecretKind, pattern: &IdPattern) -> bool {
-        let lists = |ids: &[IdPattern]| ids.iter().any(|id| id.0.eq_ignore_ascii_case(&pattern.0));
-        match kind {
-            SecretKind::Psk => self.secrets.iter().any(|key| lists(&key.ids)),
-            SecretKind::Ppk => self.ppks.iter().any(|key| lists(&key.ids)),
-            SecretKind::Password => self.users.iter().any(|user| lists(&user.ids)),
-        }
-    }
-}
-
-/// Finds the entry for a peer. An exact match wins over a glob; otherwise the first in file order wins.
-fn find_for_peer<'a, T>(
-    entries: &'a [T],
-    ids: fn(&T) -> &[IdPattern],
-    peer: &Identity,
-) -> Option<(&'a IdPattern, &'a T)> {
-    // A configuration change looks up every peer, so the search for an exact entry does not allocate.
-    let text = peer.to_string();
-    let all = || entries.iter().flat_map(|entry| ids(entry).iter().map(move |id| (id, entry)));
-    let exact = all().find(|(id, _)| id.text().eq_ignore_ascii_case(&text) && id.is_exact());
-    exact.or_else(|| all().find(|(id, _)| !id.is_exact() && id.matches(peer)))
 }
 
 impl Network {

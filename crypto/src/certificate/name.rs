@@ -20,6 +20,28 @@ const SHORT_NAMES: [(&str, &str); 11] = [
     ("1.2.840.113549.1.9.1", "E"),
 ];
 
+/// One attribute of a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NameAttribute {
+    /// The content octets of its type's OID.
+    pub oid: Vec<u8>,
+    /// The ASN.1 tag number of its value.
+    pub tag: u32,
+    pub value: Vec<u8>,
+}
+
+/// Returns the attributes of a name in encoded order, or `None` if `der` is not a name.
+pub fn name_attributes(der: &[u8]) -> Option<Vec<NameAttribute>> {
+    let owned = |attribute: &AttributeTypeAndValue<'_>| NameAttribute {
+        oid: attribute.attr_type().as_bytes().to_vec(),
+        tag: attribute.attr_value().header.tag().0,
+        value: attribute.as_slice().to_vec(),
+    };
+    let name = read(der)?;
+    let attributes = name.iter_attributes().map(owned).collect();
+    Some(attributes)
+}
+
 /// Formats a name as `C=CH, O=Example, CN=alice`, in encoded order. Special characters are escaped, so that a value
 /// cannot imitate another attribute. Returns `None` if `der` is not a name.
 pub fn name_text(der: &[u8]) -> Option<String> {

@@ -15,15 +15,16 @@ use crypto::prf::Prf;
 
 use crate::datagram::Datagram;
 use crate::limits;
-use crate::policy::{Auth, Connection, Gateway, Identity};
-use crate::record::IkeKeys;
+use crate::policy::selection::{Claimed, Claims};
+use crate::policy::{Auth, Connection, Gateway, Identity, SecretKind};
+use crate::record::{IkeKeys, UsedSecret};
 use crate::wire::{self, AuthMethod, Cert, CertEncoding, HashId, Id, Notify, NotifyType, Payload, Payloads};
 
 use super::eap::User;
 use super::eap::radius::Authorization;
 use super::keys::IntAuth;
 use super::responder::half_open::HalfOpen;
-use super::{Context, keys, negotiate, ppk};
+use super::{Context, keys, ppk};
 
 /// Accepted extended key usages: any, IKE, TLS client, TLS server, and the obsolete ones for IKE (RFC 4945, 5.1.3.12).
 /// Gateways of other vendors initiate with their server certificate.
@@ -41,6 +42,10 @@ const PURPOSES: &[&[usize]] = &[
 /// Evidence that the peer's AUTH payload was verified.
 pub(super) struct PeerAuthenticated {
     pub peer_id: Identity,
+    /// The identity that the gateway has towards this peer.
+    pub local_id: Identity,
+    /// Set if the peer authenticated with a pre-shared key.
+    pub psk: Option<UsedSecret>,
     /// Set if a RADIUS server authorized the peer.
     pub admitted: Option<Authorization>,
     /// Set if the peer authenticated with a certificate.
@@ -116,23 +121,36 @@ pub(super) fn authenticate_peer<'a>(
         Some(id) => Some(id.identity().ok_or(failed("unsupported identity type"))?),
         None => None,
     };
-    let address = datagram.peer.ip();
-    let named =
-        negotiate::connections(ctx.gateway, &half_open.suite, address, Some(&peer_id), requested_id.as_ref());
+    let named = ctx.gateway.candidates(&Claims {
+        address: datagram.peer.ip(),
+        suite: half_open.suite.into(),
+        id_i: &peer_id,
+        id_r: requested_id.as_ref(),
+        method: Claimed::Auth,
+    });
     let mut reason = "no connection for these identities";
     for connection in named {
+        let local_id = connection.own_identity(requested_id.clone(), datagram.local.ip());
         let chosen = ppk::choose(connection, (half_open.suite.prf, &half_open.keys), payloads, ctx);
         let verified = chosen.and_then(|(auth, mixed)| {
             let input = half_open.peer_auth_input(mixed.as_deref());
-            let certified = verify(input, connection, (id_i, &peer_id), (payloads, &auth), ctx)?;
-            Ok((certified, mixed))
+            let proof = verify(input, connection, (id_i, &peer_id, &local_id), (payloads, &auth), ctx)?;
+            Ok((proof, mixed))
         });
         match verified {
-            Ok((certified, mixed)) => {
+            Ok((Proof { certified, psk }, mixed)) => {
                 let (peer_id, ppk_id) =
                     (peer_id.clone(), ppk::peer_ppk_id(payloads).filter(|_| mixed.is_some()));
-                let peer =
-                    PeerAuthenticated { peer_id, admitted: None, certified, mixed, ppk_id, _verified: () };
+                let peer = PeerAuthenticated {
+                    peer_id,
+                    local_id,
+                    psk,
+                    admitted: None,
+                    certified,
+                    mixed,
+                    ppk_id,
+                    _verified: (),
+                };
                 return Ok((connection, peer));
             }
             Err(why) => reason = why,
@@ -141,24 +159,37 @@ pub(super) fn authenticate_peer<'a>(
     Err(failed(reason))
 }
 
-/// Verifies the peer's AUTH with the connection's method. Returns the certification path if a certificate was used.
+/// The credential with which a peer authenticated.
+pub(super) struct Proof {
+    pub certified: Option<CertificationPath>,
+    pub psk: Option<UsedSecret>,
+}
+
+/// Verifies the peer's AUTH with the connection's method.
 //= IK-42
 //= IK-43
 pub(super) fn verify(
     input: AuthInput<'_>,
     connection: &Connection,
-    (id, peer_id): (&Id, &Identity),
+    (id, peer_id, local_id): (&Id, &Identity, &Identity),
     (payloads, auth): (&Payloads, &wire::Auth),
     ctx: &Context<'_>,
-) -> Result<Option<CertificationPath>, &'static str> {
+) -> Result<Proof, &'static str> {
     match (&connection.remote_auth, auth.method) {
         (Auth::Psk, AuthMethod::SHARED_KEY) => {
-            let psk = ctx.gateway.psk(peer_id).ok_or("no secret for this identity")?;
-            input.verify_shared_key(psk, id, auth).then_some(None).ok_or("wrong pre-shared key")
+            let mut keys =
+                ctx.gateway.peer_keys(local_id, peer_id, matches!(connection.local_auth, Auth::Psk));
+            // A key that names only the gateway is for the peers that ask for its identity.
+            keys.retain(|(found, _)| found.of_peer.is_some() || payloads.id_r().is_some());
+            let failure =
+                if keys.is_empty() { "no secret for this identity" } else { "wrong pre-shared key" };
+            let (found, _) =
+                keys.iter().find(|(_, key)| input.verify_shared_key(key, id, auth)).ok_or(failure)?;
+            Ok(Proof { certified: None, psk: Some(UsedSecret::new(SecretKind::Psk, &[], found)) })
         }
         (Auth::Certificate(authorities), method) if method != AuthMethod::SHARED_KEY => {
             let path = verify_signature(input, authorities, (id, peer_id), payloads, auth, ctx)?;
-            check_identity_type(connection, peer_id).map(|()| Some(path))
+            check_identity_type(connection, peer_id).map(|()| Proof { certified: Some(path), psk: None })
         }
         (Auth::Eap | Auth::Radius(_) | Auth::Tls(_), _) => Err("the connection requires EAP"),
         _ => Err("the authentication method does not match the configuration"),
@@ -186,7 +217,17 @@ pub(super) fn after_eap(
     let ours = with_key(input, &user.key, &Id::new(&connection.local_id));
     let User { id, admitted, certified, .. } = user.clone();
     let ppk_id = ppk::peer_ppk_id(payloads).filter(|_| mixed.is_some());
-    let peer = PeerAuthenticated { peer_id: id, admitted, certified, mixed, ppk_id, _verified: () };
+    let local_id = connection.local_id.clone();
+    let peer = PeerAuthenticated {
+        peer_id: id,
+        local_id,
+        psk: None,
+        admitted,
+        certified,
+        mixed,
+        ppk_id,
+        _verified: (),
+    };
     let answer = [Payload::from(ours)].into_iter().chain(ppk_confirmation(&peer)).collect();
     Ok((peer, answer))
 }
@@ -220,7 +261,7 @@ fn verify_signature(
 /// Checks that a certified identity whose text matches `remote.id` also has the type of `remote.id`.
 //= IK-46
 pub(super) fn check_identity_type(connection: &Connection, id: &Identity) -> Result<(), &'static str> {
-    connection.remote_id.is_of_kind(id).then_some(()).ok_or("the identity type does not match remote.id")
+    connection.admits_type(id).then_some(()).ok_or("the identity type does not match remote.id")
 }
 
 /// Validates the first certificate against the trusted CAs at the current time, and returns its certification path.
@@ -259,7 +300,7 @@ pub(super) fn responder_auth(
     request: &Payloads,
     ctx: &Context<'_>,
 ) -> Result<Payloads, &'static str> {
-    let id_r = Id::new(&connection.local_id);
+    let id_r = Id::new(&peer.local_id);
     let input = half_open.local_auth_input(peer.mixed.as_deref());
     let hashes = &half_open.announced.hashes;
     let (certificates, auth) = match requested_credential(connection, request, ctx.gateway) {
@@ -282,9 +323,8 @@ pub(super) fn requested_credential<'a>(
         let requests = request.cert_reqs().filter(|it| it.encoding == CertEncoding::X509_SIGNATURE);
         requests.flat_map(|it| it.ca_hashes.as_chunks().0)
     };
-    let same_identity = gateway.connections.iter().filter(|it| it.local_id == connection.local_id);
     let mut ours =
-        std::iter::once(connection.credential()?).chain(same_identity.filter_map(Connection::credential));
+        std::iter::once(connection.credential()?).chain(gateway.credentials_of(&connection.local_id));
     ours.find(|credential| trusted().any(|hash| credential.ca_key_hashes.contains(hash))).map(AsRef::as_ref)
 }
 
@@ -300,7 +340,8 @@ pub(super) fn local_auth(
 ) -> Result<(Payloads, wire::Auth), &'static str> {
     match &connection.local_auth {
         Auth::Psk => {
-            let psk = ctx.gateway.psk(peer_id).ok_or("no secret for this identity")?;
+            let psk = id.identity().and_then(|own| ctx.gateway.psk_between(&own, peer_id));
+            let psk = psk.ok_or("no secret for this identity")?;
             Ok((Payloads::default(), with_key(input, psk, id)))
         }
         Auth::Certificate(credential) | Auth::Tls(credential) => {

@@ -10,20 +10,14 @@ use crypto::hash::sha1;
 use crypto::kex::Group;
 
 use crate::limits;
-use crate::policy::{
-    AdditionalKe, Auth, Child, Connection, EspProposal, Gateway, Identity, IkeProposal, Selector,
-};
-use crate::record::{EspSuite, IkeSuite};
+use crate::policy::{AdditionalKe, Child, Connection, EspProposal, Gateway, IkeProposal, Matching, Selector};
+use crate::record::EspSuite;
 use crate::types::{ChildSpi, Spi};
 use crate::wire::{Proposal, ProtocolId, Sa, Transform, TransformType, Ts};
 
 /// Returns true if any connection accepts peers from this address.
 pub(super) fn accepts_address(gateway: &Gateway, peer: IpAddr) -> bool {
-    connections_for_address(gateway, peer).next().is_some()
-}
-
-fn connections_for_address(gateway: &Gateway, peer: IpAddr) -> impl Iterator<Item = &Connection> {
-    gateway.connections.iter().filter(move |connection| connection.remote_address.accepts(peer))
+    !gateway.offers_for(peer).is_empty()
 }
 
 /// Selects the IKE suite for an offer, across all connections that accept the address. `intermediate` means that the
@@ -38,7 +32,12 @@ pub(super) fn ike(
 ) -> Option<(IkeProposal, Proposal)> {
     let usable = |proposal: &&Proposal| intermediate || !proposal.has_additional();
     let offer: Vec<&Proposal> = offer.proposals.iter().filter(usable).collect();
-    best(|| connections_for_address(gateway, peer).flat_map(|connection| &connection.ike), &offer, offered)
+    let connections = gateway.offers_for(peer);
+    match gateway.matching {
+        // The connection that fits the address best must not be excluded by the suite of another.
+        Matching::Best => connections.iter().find_map(|it| best(|| it.ike.iter(), &offer, offered)),
+        _ => best(|| connections.iter().flat_map(|connection| &connection.ike), &offer, offered),
+    }
 }
 
 /// Like `ike`, for one connection: used for rekeys and to check the response to our offer.
@@ -198,29 +197,9 @@ fn merged(mut proposals: Vec<Proposal>) -> Vec<Proposal> {
 /// its certificate (RFC 7296, 3.7).
 //= IK-45
 pub(super) fn trusted_ca_hashes(gateway: &Gateway, peer: IpAddr) -> Vec<u8> {
-    let trusted =
-        connections_for_address(gateway, peer).filter_map(|connection| match &connection.remote_auth {
-            Auth::Certificate(authorities) => Some(authorities.certificates()),
-            Auth::Psk | Auth::Eap | Auth::Radius(_) | Auth::Tls(_) => None,
-        });
-    let hashes: BTreeSet<[u8; 20]> = trusted.flatten().map(|authority| sha1(&[&authority.spki])).collect();
+    let trusted = gateway.offers_for(peer).into_iter().flat_map(Connection::requested_cas);
+    let hashes: BTreeSet<[u8; 20]> = trusted.map(|authority| sha1(&[&authority.spki])).collect();
     hashes.into_iter().take(limits::CERTREQ_CAS_MAX).flatten().collect()
-}
-
-/// Returns the connections that match the suite, the address and any given identities, in configuration order.
-pub(super) fn connections<'a>(
-    gateway: &'a Gateway,
-    suite: &IkeSuite,
-    peer: IpAddr,
-    peer_id: Option<&Identity>,
-    requested_id: Option<&Identity>,
-) -> impl Iterator<Item = &'a Connection> {
-    let suite = IkeProposal::from(*suite);
-    connections_for_address(gateway, peer).filter(move |connection| {
-        peer_id.is_none_or(|id| connection.remote_id.matches(id))
-            && requested_id.is_none_or(|id| *id == connection.local_id)
-            && connection.ike.contains(&suite)
-    })
 }
 
 /// The negotiated parameters of a Child SA.

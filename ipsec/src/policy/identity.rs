@@ -28,14 +28,16 @@ pub enum IdKind {
 pub struct IdPattern(pub String);
 
 impl Identity {
+    /// Stands for an identity that is not specified. No ID payload carries it, and only "any" matches it.
+    pub const ANY: Identity = Identity { kind: IdKind::Fqdn, data: Vec::new() };
+
     /// Parses an address, `user@host`, or a name. A leading `@` forces an FQDN, as in strongSwan's configuration.
     pub fn parse(text: &str) -> Identity {
         if let Some(name) = text.strip_prefix('@') {
             return Identity { kind: IdKind::Fqdn, data: name.as_bytes().to_vec() };
         }
         match text.parse::<IpAddr>() {
-            Ok(IpAddr::V4(ip)) => Identity { kind: IdKind::Ipv4, data: ip.octets().to_vec() },
-            Ok(IpAddr::V6(ip)) => Identity { kind: IdKind::Ipv6, data: ip.octets().to_vec() },
+            Ok(address) => address.into(),
             Err(_) if text.contains('@') => Identity { kind: IdKind::Rfc822, data: text.as_bytes().to_vec() },
             Err(_) => Identity { kind: IdKind::Fqdn, data: text.as_bytes().to_vec() },
         }
@@ -82,30 +84,71 @@ impl Identity {
             }),
         }
     }
+
+    /// Returns the text that dialect 1 matches, in which a name with other than printable ASCII is hexadecimal.
+    pub(super) fn ascii_text(&self) -> String {
+        let data = self.data.as_slice();
+        match self.kind {
+            IdKind::Ipv4 if let Ok(octets) = <[u8; 4]>::try_from(data) => IpAddr::from(octets).to_string(),
+            IdKind::Ipv6 if let Ok(octets) = <[u8; 16]>::try_from(data) => IpAddr::from(octets).to_string(),
+            IdKind::Dn if let Some(text) = name_text(data) => text,
+            IdKind::Fqdn | IdKind::Rfc822 | IdKind::KeyId if data.iter().all(|c| c.is_ascii_graphic()) => {
+                String::from_utf8_lossy(data).into_owned()
+            }
+            _ => data.iter().fold("#".to_owned(), |text, octet| text + &format!("{octet:02x}")),
+        }
+    }
+}
+
+impl From<IpAddr> for Identity {
+    fn from(address: IpAddr) -> Identity {
+        match address {
+            IpAddr::V4(ip) => Identity { kind: IdKind::Ipv4, data: ip.octets().to_vec() },
+            IpAddr::V6(ip) => Identity { kind: IdKind::Ipv6, data: ip.octets().to_vec() },
+        }
+    }
 }
 
 impl fmt::Display for Identity {
+    /// Writes text that is safe in logs and tables. A name that is not visible UTF-8 is written in hexadecimal.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let data = self.data.as_slice();
-        match self.kind {
-            IdKind::Ipv4 if data.len() == 4 => {
-                write!(f, "{}.{}.{}.{}", data[0], data[1], data[2], data[3])
-            }
-            IdKind::Ipv6 if data.len() == 16 => {
-                let mut octets = [0; 16];
-                octets.copy_from_slice(data);
-                write!(f, "{}", IpAddr::from(octets))
-            }
-            IdKind::Dn if let Some(text) = name_text(data) => f.write_str(&text),
-            IdKind::Fqdn | IdKind::Rfc822 | IdKind::KeyId if data.iter().all(|c| c.is_ascii_graphic()) => {
-                f.write_str(&String::from_utf8_lossy(data))
-            }
-            _ => {
-                f.write_str("#")?;
-                data.iter().try_for_each(|octet| write!(f, "{octet:02x}"))
-            }
+        if matches!(self.kind, IdKind::Fqdn | IdKind::Rfc822)
+            && let Ok(name) = std::str::from_utf8(&self.data)
+            && name.trim() == name
+            && name.chars().all(is_visible)
+        {
+            return f.write_str(name);
+        }
+        self.ascii_text().chars().try_for_each(|c| match is_visible(c) {
+            true => write!(f, "{c}"),
+            false => write!(f, "{}", c.escape_unicode()),
+        })
+    }
+}
+
+/// Returns false for control characters, for white space other than a space, and for the characters that have no width
+/// or that change the direction of the text.
+fn is_visible(c: char) -> bool {
+    let is_format = matches!(u32::from(c),
+        0xad | 0x34f | 0x61c | 0x115f | 0x1160 | 0x180b..=0x180f | 0x200b..=0x200f | 0x202a..=0x202e | 0x2060..=0x206f
+        | 0x3164 | 0xfe00..=0xfe0f | 0xfeff | 0xffa0 | 0xfff0..=0xffff | 0xe_0000..=0xe_0fff);
+    c == ' ' || !(c.is_control() || c.is_whitespace() || is_format)
+}
+
+/// Returns a text in lower case, character by character. The Kelvin sign stays, so that it cannot imitate a `k`.
+pub(super) fn fold(text: &str) -> Vec<u8> {
+    if text.is_ascii() {
+        return text.as_bytes().to_ascii_lowercase();
+    }
+    let mut folded = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\u{212a}' => folded.push(c),
+            'ς' => folded.push('σ'),
+            _ => folded.extend(c.to_lowercase()),
         }
     }
+    folded.into_bytes()
 }
 
 impl IdPattern {
@@ -139,7 +182,7 @@ impl IdPattern {
 
     /// Returns true if the text of `id` matches, ignoring case (RFC 4945, 3.1).
     pub fn matches(&self, id: &Identity) -> bool {
-        let text = id.to_string().to_ascii_lowercase();
+        let text = id.ascii_text().to_ascii_lowercase();
         glob(self.text().to_ascii_lowercase().as_bytes(), text.as_bytes())
     }
 
@@ -159,7 +202,7 @@ impl IdPattern {
 }
 
 /// Iterative glob with one backtrack point: linear memory, at most quadratic time in short texts.
-fn glob(pattern: &[u8], text: &[u8]) -> bool {
+pub(super) fn glob(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
     while t < text.len() {
@@ -189,6 +232,22 @@ impl fmt::Display for IdPattern {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_visible_text_is_displayed() {
+        for (name, shown) in [
+            ("jörg@corp.org", "jörg@corp.org"),
+            ("山田 太郎", "山田 太郎"),
+            ("a\nb", "#610a62"),
+            ("a\u{1b}[m", "#611b5b6d"),
+            ("a\u{202e}b", "#61e280ae62"),
+            ("a\u{9b}", "#61c29b"),
+            ("a ", "#6120"),
+        ] {
+            assert_eq!(Identity::parse(name).to_string(), shown);
+        }
+        assert_eq!(crate::policy::typed::implicit("CN=ö\u{202e}").to_string(), "CN=ö\\u{202e}");
+    }
 
     #[test]
     fn patterns_match_as_case_insensitive_globs() {

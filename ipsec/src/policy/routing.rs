@@ -67,7 +67,7 @@ impl Child {
 impl Connection {
     /// Returns the destinations of `child` that are routed whether or not it has an SA. Pools are routed besides.
     pub fn destinations(&self, child: &Child, dialect: Dialect) -> Vec<Selector> {
-        let has_outer = dialect >= Dialect::V2 && self.pool.is_none();
+        let has_outer = dialect >= Dialect::V2 && self.pools.is_empty();
         let peers: Vec<IpAddr> = self.remote_address.hosts().filter(|_| has_outer).collect();
         child.routing.destinations(&child.remote_selectors(&peers)).into_owned()
     }
@@ -81,7 +81,7 @@ impl Connection {
     /// Returns true if a peer's outer address is routed into its tunnel, and is known only once the peer connects.
     pub fn routes_unknown_peers(&self, dialect: Dialect) -> bool {
         dialect >= Dialect::V2
-            && self.pool.is_none()
+            && self.pools.is_empty()
             && !self.has_fixed_peers()
             && self.children.iter().any(Child::has_dynamic_remote)
     }

@@ -11,9 +11,9 @@
 use crypto::hash::sha256;
 use prost::Message;
 
-use super::IkeKeys;
 use super::codec::{DecodeError, ike_keys, pb, read_ike_keys};
-use crate::policy::{Gateway, IdKind, IdPattern, Identity, SecretKind};
+use super::{IkeKeys, IkeRecord};
+use crate::policy::{Found, Gateway, IdKind, IdPattern, Identity, SecretKind};
 
 /// Distinguishes an SK_pi with a list from a plain one, which is pseudorandom.
 const MARKER: &[u8] = b"pontoon:secrets:";
@@ -34,20 +34,25 @@ pub struct UsedSecret {
 }
 
 impl UsedSecret {
-    /// Returns the secret of this kind that `gateway` selects for `peer`, or for `ppk_id` if the kind is a PPK.
-    pub fn select(gateway: &Gateway, kind: SecretKind, peer: &Identity, ppk_id: &[u8]) -> Option<UsedSecret> {
-        let (pattern, value) = match kind {
-            SecretKind::Ppk => gateway.secret(kind, &Identity { kind: IdKind::KeyId, data: ppk_id.to_vec() }),
-            SecretKind::Psk | SecretKind::Password => gateway.secret(kind, peer),
-        }?;
-        let hash = sha256(&[b"pontoon: used secret", value]);
+    pub(crate) fn new(kind: SecretKind, ppk_id: &[u8], found: &Found<'_>) -> UsedSecret {
+        let hash = sha256(&[b"pontoon: used secret", found.value]);
         let digest = u64::from_be_bytes(std::array::from_fn(|at| hash[at]));
-        Some(UsedSecret { kind, ppk_id: ppk_id.to_vec(), pattern: pattern.clone(), digest })
+        UsedSecret { kind, ppk_id: ppk_id.to_vec(), pattern: found.pattern.clone(), digest }
     }
 
-    /// Returns the secret that `gateway` selects in place of this one.
-    pub fn counterpart(&self, gateway: &Gateway, peer: &Identity) -> Option<UsedSecret> {
-        UsedSecret::select(gateway, self.kind, peer, &self.ppk_id)
+    /// Returns the secrets of this kind that `gateway` has for the identities of `record`, or for `ppk_id` if the kind
+    /// is a PPK. The best one is first.
+    pub fn select(gateway: &Gateway, kind: SecretKind, record: &IkeRecord, ppk_id: &[u8]) -> Vec<UsedSecret> {
+        let key_id = Identity { kind: IdKind::KeyId, data: ppk_id.to_vec() };
+        let peer = if kind == SecretKind::Ppk { &key_id } else { &record.peer_id };
+        let found = gateway.secrets_between(kind, &record.local_id, peer);
+        found.iter().map(|found| UsedSecret::new(kind, ppk_id, found)).collect()
+    }
+
+    /// Returns the secret that `gateway` has in place of this one: one with the same value, or else the best.
+    pub fn counterpart(&self, gateway: &Gateway, record: &IkeRecord) -> Option<UsedSecret> {
+        let all = UsedSecret::select(gateway, self.kind, record, &self.ppk_id);
+        all.into_iter().min_by_key(|now| now.digest != self.digest)
     }
 }
 

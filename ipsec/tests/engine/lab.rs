@@ -140,7 +140,8 @@ pub fn policy() -> Gateway {
             remote_auth: Auth::Psk,
             ppk: Ppk::default(),
             ike: vec![ike(Cipher::AesGcm256, Group::Curve25519), ike(Cipher::AesGcm128, Group::Ecp256)],
-            pool: Some("staff".into()),
+            criteria: ipsec::policy::Criteria::default(),
+            pools: vec!["staff".into()],
             unique: Unique::Replace,
             dpd_ms: 30_000,
             rekey_ms: 0,
@@ -162,6 +163,7 @@ pub fn policy() -> Gateway {
         pools: vec![Pool {
             name: "staff".into(),
             addresses: vec![net("10.99.0.0/24"), net("2001:db8:99::/64")],
+            ranges: vec![],
             dns: vec!["10.10.0.53".parse().unwrap()],
             domains: vec![],
         }],

@@ -164,7 +164,7 @@ fn unenforced_restrictions_reject_the_user() {
     let number = |kind: u8, value: u32| (kind, value.to_be_bytes().to_vec());
     let text = |kind: u8, value: &str| (kind, value.as_bytes().to_vec());
     let vendor = |vendor: u32, content: &[u8]| (26, [&vendor.to_be_bytes(), content].concat());
-    let pool = world().0.gateway.connections[0].pool.clone().unwrap();
+    let pool = world().0.gateway.connections[0].pools[0].clone();
     for (grants, expected) in [
         (
             vec![

@@ -40,7 +40,7 @@ fn site(us: (&str, &str, &str), them: (&str, &str, &str), start: Start) -> Gatew
     connection.local_id = Identity::parse(us.1);
     connection.remote_address = them.0.parse::<IpAddr>().unwrap().into();
     connection.remote_id = IdPattern(them.1.into());
-    connection.pool = None;
+    connection.pools.clear();
     connection.start = start;
     connection.children[0].local_ts = vec![Selector::network(net(us.2))];
     connection.children[0].remote_ts = vec![Selector::network(net(them.2))];
@@ -170,6 +170,7 @@ fn attempt_fails_if_lookup_never_ends() {
     assert_eq!(sites.failures(), [("remote.address cannot be resolved", None)]);
 }
 
+//= test ES-29
 #[test]
 fn only_side_behind_nat_sends_keepalives_while_sa_exists() {
     let mut sites = Sites::new(Start::None, Start::None);

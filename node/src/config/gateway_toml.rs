@@ -10,18 +10,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crypto::certificate::{Credential, TrustStore};
-use ipsec::limits::{AUTH_LIFETIME_MS_MIN, DNS_SERVERS_MAX};
+use ipsec::limits::AUTH_LIFETIME_MS_MIN;
 use ipsec::policy::suites::{modern_esp, modern_ike};
 use ipsec::policy::{
-    Auth, Child, Connection, Dialect, EspProposal, Gateway, IdPattern, Identity, IkeProposal, Network, Pool,
-    Radius, RemoteAddress, Selector, Start, Unique,
+    Auth, Child, Connection, Criteria, Dialect, EspProposal, Gateway, IdPattern, Identity, IkeProposal,
+    Index, Matching, Radius, RemoteAddress, Start, Unique,
 };
 use toml::de::DeValue;
 
 use super::diagnostic::{Code, Diagnostic};
 use super::reader::{Located, Notes, Reader};
 use super::source::GatewaySource;
-use super::{networks, suites};
+use super::suites;
 use crate::error::UserError;
 use certificates::Trust;
 use secrets::Secrets;
@@ -30,6 +30,8 @@ use selectors::Traffic;
 mod certificates;
 mod domains;
 mod enforceable;
+mod identities;
+mod pools;
 mod ppk;
 mod radius;
 mod remote_address;
@@ -101,8 +103,9 @@ pub fn examine_at(
 fn read(source: &GatewaySource, revision: u64, now_s: Option<i64>) -> (Gateway, Vec<Diagnostic>) {
     let notes = Notes::default();
     let table = notes.parse(&source.toml);
-    let mut gateway = Compiler { source, dialect: source.dialect(), notes: &notes, now_s }
-        .gateway(Reader::root(&table, &notes));
+    let (mut file, dialect) = (Reader::root(&table, &notes), source.dialect());
+    let matching = identities::matching(&mut file, dialect);
+    let mut gateway = Compiler { source, dialect, matching, notes: &notes, now_s }.gateway(file);
     gateway.revision = revision;
     (gateway, notes.take(&source.toml))
 }
@@ -110,6 +113,7 @@ fn read(source: &GatewaySource, revision: u64, now_s: Option<i64>) -> (Gateway, 
 struct Compiler<'a> {
     source: &'a GatewaySource,
     dialect: Dialect,
+    matching: Matching,
     notes: &'a Notes,
     now_s: Option<i64>,
 }
@@ -132,13 +136,14 @@ impl<'a> Compiler<'a> {
             })
             .collect();
         file.finish();
-        self.check_secrets(&connections, &secrets, &users);
-        self.check_ppks(&connections, &ppks);
         self.enforceable(&connections, &pools);
-        Gateway {
+        let (spans, connections): (Vec<_>, Vec<_>) = connections.into_iter().unzip();
+        let gateway = Gateway {
             revision: 0,
             dialect: self.dialect,
-            connections: connections.into_iter().map(|(_, connection)| connection).collect(),
+            matching: self.matching,
+            index: Index::default(),
+            connections,
             pools,
             secrets,
             ppks,
@@ -148,7 +153,11 @@ impl<'a> Compiler<'a> {
             revocations: trust.revocations,
             // Filled in from `node.toml`.
             addresses: Vec::new(),
-        }
+        };
+        let gateway = gateway.indexed();
+        self.check_secrets(&gateway, &spans);
+        self.check_ppks(&gateway, &spans);
+        gateway
     }
 
     fn version(&self, file: &mut Reader<'a, '_>) {
@@ -159,37 +168,6 @@ impl<'a> Compiler<'a> {
                 Diagnostic::error(Code::Value, span, "unsupported format version").help("write  version = 1"),
             ),
         }
-    }
-
-    /// Includes invalid pools, so that references to them do not cause further errors.
-    fn pools(&self, file: &mut Reader<'a, '_>) -> Vec<Pool> {
-        let mut pools: Vec<Pool> = Vec::new();
-        for (name, mut table) in file.named_tables("pools") {
-            if !table.has("addresses") {
-                table.missing("addresses", "addresses = \"10.99.0.0/16\"");
-            }
-            let addresses = table.list("addresses", pool_network).unwrap_or_default();
-            let dns = table.list("dns", networks::address).unwrap_or_default();
-            self.at_most(&dns, DNS_SERVERS_MAX, "dns", "list fewer name servers");
-            let domains = self.domains(&mut table, !dns.is_empty());
-            for (at, unsupported) in addresses.iter().enumerate() {
-                self.routable(&Selector::network(unsupported.value), &unsupported.span);
-                let elsewhere =
-                    pools.iter().flat_map(|pool| pool.addresses.iter().map(|net| (pool.name.as_str(), net)));
-                let here = addresses[..at].iter().map(|net| (name.as_str(), &net.value));
-                if let Some((other, _)) =
-                    elsewhere.chain(here).find(|(_, net)| networks::overlap(net, &unsupported.value))
-                {
-                    let text = format!("{} overlaps pool {other:?}", unsupported.value);
-                    self.notes.error(Code::Conflict, unsupported.span.clone(), text);
-                }
-            }
-            table.finish();
-            let addresses = addresses.into_iter().map(|at| at.value).collect();
-            let dns = dns.into_iter().map(|at| at.value).collect();
-            pools.push(Pool { name, addresses, dns, domains });
-        }
-        pools
     }
 
     fn connection(
@@ -204,18 +182,8 @@ impl<'a> Compiler<'a> {
         let ike = self.proposals(&mut table, "ike", suites::ike, modern_ike, IkeProposal::is_legacy);
         let ppk = self.ppk(&mut table);
         let sizing = self.sizing(&mut table);
-        let pool = table.string("pool").filter(|pool| {
-            let known = pools.contains(pool.value.as_str());
-            if !known {
-                let text = format!("[pools.{}] is not defined", pool.value);
-                let near = super::reader::nearest(&pool.value, pools.iter().copied());
-                let help = near.map_or("define the pool, or remove the pool key".to_owned(), |near| {
-                    format!("did you mean {near:?}?")
-                });
-                self.notes.add(Diagnostic::error(Code::Reference, pool.span.clone(), text).help(help));
-            }
-            known
-        });
+        let criteria = self.criteria(&mut table);
+        let pools = self.pool_names(&mut table, pools);
         let has_pool = table.has("pool");
         let words = [("replace", Unique::Replace), ("keep", Unique::Keep), ("never", Unique::Never)];
         let unique = table.word("unique", &words, &[]).map_or(Unique::Replace, |word| word.value);
@@ -264,17 +232,18 @@ impl<'a> Compiler<'a> {
         }
         table.finish();
 
-        let ((local_id, local_auth), (remote_address, remote_id, remote_auth)) = (local?, remote?);
+        let ((local_id, local_auth), (remote_address, remote_id, eap_id, remote_auth)) = (local?, remote?);
         let connection = Connection {
             name,
             local_id,
             local_auth,
             remote_address,
             remote_id,
+            criteria: Criteria { eap_id, ..criteria },
             remote_auth,
             ppk,
             ike,
-            pool: pool.map(|pool| pool.value),
+            pools,
             unique,
             sizing,
             dpd_ms: dpd.map_or(DPD_MS, |dpd| dpd.value),
@@ -300,20 +269,16 @@ impl<'a> Compiler<'a> {
             table.missing("local", "local = { id = \"gw.example.org\", auth = \"psk\" }");
         }
         let mut side = table.table("local")?;
-        let id = side.string("id").and_then(|id| side.parsed(id, id_pattern));
-        if !side.has("id") {
-            side.missing("id", "id = \"gw.example.org\"   (the gateway's identity)");
-        } else if let Some(pattern) = id.as_ref().filter(|id| id.value.0.contains('*')) {
-            let text = format!("{:?} is a pattern; the local identity must be exact", pattern.value.0);
-            self.notes.error(Code::Value, pattern.span.clone(), text);
-        }
-        let id = id.map(|id| id.value.0);
+        let id = self.local_id(&mut side);
+        let id = id.as_ref().map(|id| id.as_ref().map(|id| id.0.as_str()));
         let only: [(_, &[_]); 2] = [("cert", &[CERT]), ("key", &[CERT])];
         let local = match self.method(&mut side, &METHODS[..2], &[], &only) {
             None | Some(AuthMethod::Eap | AuthMethod::Radius | AuthMethod::Tls) => None,
-            Some(AuthMethod::Psk) => id.map(|id| (Identity::parse(&id), Auth::Psk)),
+            Some(AuthMethod::Psk) => {
+                id.map(|id| (id.map_or(Identity::ANY, |text| self.identity(text)), Auth::Psk))
+            }
             Some(AuthMethod::Certificate) => {
-                let credential = self.credential(&mut side, id.as_deref());
+                let credential = self.credential(&mut side, id);
                 credential.map(|(credential, id)| (id, Auth::Certificate(credential)))
             }
         };
@@ -353,7 +318,7 @@ impl<'a> Compiler<'a> {
             table.missing("remote", "remote = { id = \"*\", auth = \"psk\" }");
         }
         let mut side = table.table("remote")?;
-        let id = side.string("id").and_then(|id| side.parsed(id, id_pattern));
+        let id = self.pattern(&mut side, "id");
         let address = self.remote_address(&mut side);
         let only: [(_, &[_]); 3] =
             [("authority", &[CERT, TLS]), ("revocation", &[CERT, TLS]), ("radius", &[RADIUS])];
@@ -365,9 +330,10 @@ impl<'a> Compiler<'a> {
             Some(AuthMethod::Certificate) => self.trusted_cas(&mut side, trust).map(Auth::Certificate),
             Some(AuthMethod::Tls) => self.trusted_cas(&mut side, trust).map(Auth::Tls),
         };
+        let eap_id = self.eap_id(&mut side, auth.as_ref().map(Auth::is_eap));
         side.finish();
         let id = id.map_or_else(|| IdPattern("*".to_owned()), |id| id.value);
-        Some((address, id, auth?))
+        Some((address, id, eap_id, auth?))
     }
 
     /// Reads a side's authentication method. `only` lists keys that apply to specific methods; with any other method
@@ -480,8 +446,8 @@ impl<'a> Compiler<'a> {
 
 /// The gateway's identity and authentication method.
 type Local = (Identity, Auth<Arc<Credential>>);
-/// The requirements on a peer: its address, its identity, and its authentication method.
-type Remote = (RemoteAddress, IdPattern, Auth<Arc<TrustStore>>);
+/// The requirements on a peer: its address, its identity, its EAP user name, and its authentication method.
+type Remote = (RemoteAddress, IdPattern, Option<IdPattern>, Auth<Arc<TrustStore>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AuthMethod {
@@ -510,16 +476,6 @@ fn id_pattern(text: &str) -> Result<IdPattern, suites::InvalidValue> {
             "a name, user@host, an address, or \"*\" for any".to_owned(),
         ))
     }
-}
-
-fn pool_network(text: &str) -> Result<Network, suites::InvalidValue> {
-    if text.contains('-') {
-        return Err((
-            format!("address ranges in pools ({text}) are not supported yet"),
-            "write it as a prefix: 10.99.0.0/16".to_owned(),
-        ));
-    }
-    networks::network(text)
 }
 
 #[cfg(test)]

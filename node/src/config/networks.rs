@@ -115,7 +115,8 @@ pub fn selector(text: &str) -> Result<Selector, InvalidValue> {
     Ok(selector)
 }
 
-fn address_and_prefix(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
+/// Parses `address/prefix`, or a bare address as a single host.
+pub fn address_and_prefix(text: &str) -> Result<(IpAddr, u8), InvalidValue> {
     let (address_text, prefix_text) = text.split_once('/').map_or((text, None), |(a, p)| (a, Some(p)));
     let Ok(address) = address_text.parse::<IpAddr>() else {
         return Err((format!("{text} is not a network"), "write 10.20.0.0/16 or 2001:db8::/32".to_owned()));
@@ -173,22 +174,7 @@ fn width(address: IpAddr) -> u8 {
 
 /// Returns the network of that prefix length that contains `address`.
 pub fn masked(address: IpAddr, prefix: u8) -> Network {
-    let address = match address {
-        IpAddr::V4(ip) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);
-            IpAddr::V4((u32::from(ip) & mask).into())
-        }
-        IpAddr::V6(ip) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(prefix.min(128))).unwrap_or(0);
-            IpAddr::V6((u128::from(ip) & mask).into())
-        }
-    };
-    Network { address, prefix }
-}
-
-/// Returns true if two networks have an address in common.
-pub fn overlap(a: &Network, b: &Network) -> bool {
-    a.contains(b.address) || b.contains(a.address)
+    Network::containing(address, prefix).unwrap_or(Network { address, prefix })
 }
 
 #[cfg(test)]
@@ -241,17 +227,5 @@ mod tests {
             }
         }
         assert_eq!(network("10.10.0.5/24").unwrap_err().1, "did you mean 10.10.0.0/24?  or 10.10.0.5/32");
-    }
-
-    #[test]
-    fn networks_overlap() {
-        for (a, b, meet) in [
-            ("10.0.0.0/8", "10.1.0.0/16", true),
-            ("10.1.0.0/16", "10.0.0.0/8", true),
-            ("10.1.0.0/16", "10.2.0.0/16", false),
-            ("::/0", "0.0.0.0/0", false),
-        ] {
-            assert_eq!(overlap(&network(a).unwrap(), &network(b).unwrap()), meet, "{a} {b}");
-        }
     }
 }

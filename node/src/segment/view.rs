@@ -135,9 +135,8 @@ impl View for SegmentView<'_> {
         requested: Option<IpAddr>,
         v4: bool,
     ) -> Option<IpAddr> {
-        let networks = pool.addresses.iter().copied().filter(|network| network.address.is_ipv4() == v4);
         let busy = |address: IpAddr| self.reservations.contains(address);
-        self.state.leases().free_address(networks, peer, requested, self.segment, &busy)
+        self.state.leases().free_address(pool.leasable(v4), peer, requested, self.segment, &busy)
     }
 
     fn cookie_secrets(&self) -> CookieSecrets {

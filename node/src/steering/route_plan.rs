@@ -34,7 +34,7 @@ impl RoutePlan {
                 for network in destinations.iter().filter_map(|it| cover(it.start, it.end)).flatten() {
                     plan.networks.entry(network).or_default().extend(local.iter());
                 }
-                for pool in connection.pool.iter() {
+                for pool in &connection.pools {
                     of_pool.entry(pool).or_default().extend(local.iter());
                 }
                 if routes_peers && child.has_dynamic_remote() {
@@ -44,7 +44,7 @@ impl RoutePlan {
         }
         plan.peer_sources = sources.networks().flat_map(halve_default).collect();
         if plan.bypasses && !gateway.connections.iter().all(Connection::has_fixed_peers) {
-            plan.peer_networks.extend(plan.networks.keys());
+            plan.peer_networks.extend(Ranges::of(plan.networks.keys().copied()).networks());
         }
         for pool in &gateway.pools {
             let local = Vec::from_iter(of_pool.remove(pool.name.as_str()).unwrap_or_default());

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use imbl::{OrdMap, OrdSet};
-use ipsec::policy::{Identity, Network};
+use ipsec::policy::{Identity, LeaseRange, Network};
 use ipsec::record::Refusal;
 use ipsec::types::{Segment, Spi};
 
@@ -86,16 +86,16 @@ impl Leases {
         self.table.len() - self.released.len()
     }
 
-    /// Returns the number of addresses in `network` that can be leased.
-    pub fn capacity(network: &Network) -> u128 {
-        let range = Range::usable(network);
+    /// Returns the number of addresses in a network or range that can be leased.
+    pub fn capacity(range: impl Into<LeaseRange>) -> u128 {
+        let range = Range::usable(range);
         (range.last - range.first).saturating_add(1)
     }
 
-    /// Counts the held addresses in `network`. Visits the leases of the first and last block, and one counter per block
+    /// Counts the held addresses in `range`. Visits the leases of the first and last block, and one counter per block
     /// between.
-    pub fn held_in(&self, network: &Network) -> usize {
-        let (range, mask) = (Range::usable(network), u128::from(BLOCK_MASK));
+    pub fn held_in(&self, range: impl Into<LeaseRange>) -> usize {
+        let (range, mask) = (Range::usable(range), u128::from(BLOCK_MASK));
         let addresses = |first: u128, last: u128| range.address(first)..=range.address(last);
         let walk = |first: u128, last: u128| {
             self.table.range(addresses(first, last)).filter(|(_, it)| it.lease.holder().is_some()).count()
@@ -122,7 +122,7 @@ impl Leases {
         self.of_peer(peer).filter(|it| network.contains(it.address)).max_by_key(|it| it.recency())
     }
 
-    /// Chooses an address from `networks` for a new IKE SA of `peer` in `segment`. Prefers, in order: an address that
+    /// Chooses an address from `ranges` for a new IKE SA of `peer` in `segment`. Prefers, in order: an address that
     /// the peer had before, `requested`, a never-used address, and the address released longest ago. `busy` excludes
     /// addresses reserved by pending proposals. Returns `None` if the pool is exhausted.
     ///
@@ -131,13 +131,13 @@ impl Leases {
     /// addresses.
     pub fn free_address(
         &self,
-        networks: impl Iterator<Item = Network> + Clone,
+        ranges: impl Iterator<Item = impl Into<LeaseRange>> + Clone,
         peer: &Identity,
         requested: Option<IpAddr>,
         segment: Segment,
         busy: &dyn Fn(IpAddr) -> bool,
     ) -> Option<IpAddr> {
-        let ranges = networks.map(|network| Range::usable(&network));
+        let ranges = ranges.map(Range::usable);
         let in_range = |address: IpAddr| ranges.clone().any(|range| range.contains(address));
         let is_available =
             |address: IpAddr| self.holder(address).is_none() && in_range(address) && !busy(address);
@@ -292,7 +292,7 @@ impl Lease {
     }
 }
 
-/// The assignable addresses of a network, as integers.
+/// The assignable addresses of a network or range, as integers.
 struct Range {
     v4: bool,
     first: u128,
@@ -300,16 +300,9 @@ struct Range {
 }
 
 impl Range {
-    /// Leaves out the network and broadcast addresses of IPv4 (not of a /31, RFC 3021) and the subnet-router
-    /// anycast address of IPv6 (RFC 4291, 2.6.1; not of a /127, RFC 6164).
-    fn usable(network: &Network) -> Range {
-        let v4 = network.address.is_ipv4();
-        let (first, last) = (number(network.first()), number(network.last()));
-        match (v4, last - first) {
-            (_, 0 | 1) => Range { v4, first, last },
-            (true, _) => Range { v4, first: first + 1, last: last - 1 },
-            (false, _) => Range { v4, first: first + 1, last },
-        }
+    fn usable(range: impl Into<LeaseRange>) -> Range {
+        let LeaseRange { first, last } = range.into();
+        Range { v4: first.is_ipv4(), first: number(first), last: number(last) }
     }
 
     fn contains(&self, address: IpAddr) -> bool {
@@ -355,7 +348,7 @@ mod tests {
         for first in ["10.99.0.0", "fd00:99::"] {
             let first: IpAddr = first.parse().unwrap();
             let host_bits_max = if first.is_ipv4() { 32 } else { 128 };
-            let range = Range::usable(&Network { address: first, prefix: 16 });
+            let range = Range::usable(Network { address: first, prefix: 16 });
             for offset in 0..1_500 {
                 let address = range.address(number(first) + offset);
                 leases.take(address, Spi(1), &peer).unwrap();
@@ -366,12 +359,12 @@ mod tests {
             leases.check(1).unwrap();
             for host_bits in 0..=16 {
                 let network = Network { address: first, prefix: host_bits_max - host_bits };
-                let usable = Range::usable(&network);
+                let usable = Range::usable(network);
                 let held = leases.iter().filter(|it| it.holder().is_some() && usable.contains(it.address));
-                assert_eq!(leases.held_in(&network), held.count(), "{network:?}");
+                assert_eq!(leases.held_in(network), held.count(), "{network:?}");
             }
         }
         let network = |prefix| Network { address: [10, 99, 0, 0].into(), prefix };
-        assert_eq!([24, 31, 32].map(|prefix| Leases::capacity(&network(prefix))), [254, 2, 1]);
+        assert_eq!([24, 31, 32].map(|prefix| Leases::capacity(network(prefix))), [254, 2, 1]);
     }
 }

@@ -26,16 +26,17 @@ use crypto::mschapv2::{CHALLENGE_LEN, Challenges, PasswordHash, session_key};
 
 use crate::datagram::Datagram;
 use crate::limits::{EAP_ROUNDS_MAX, EAP_STORED_REQUEST_LEN_MAX};
-use crate::policy::{Auth, Connection, Identity};
+use crate::policy::selection::{Claimed, Claims};
+use crate::policy::{Auth, Connection, Identity, Matching};
 use crate::types::MessageId;
 use crate::wire::mschapv2::{ChallengeResponse, Request, Response};
 use crate::wire::{self, EapCode, EapType, Header, Id, Notify, NotifyType, Payload, Payloads};
 
-use self::radius::{Authorization, RadiusState, user_identity};
+use self::radius::{Authorization, RadiusState};
 use self::tls::TlsSession;
 use super::authentication::AuthFailure;
 use super::responder::half_open::{HalfOpen, VerifiedAuth};
-use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, authentication, negotiate};
+use super::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, authentication};
 
 /// The Windows code for a wrong name or password, ERROR_AUTHENTICATION_FAILURE. R=0 forbids a retry.
 const AUTHENTICATION_FAILURE: &str = "E=691 R=0";
@@ -127,7 +128,11 @@ impl Endpoint {
             payloads.eap().filter(|it| it.code == EapCode::RESPONSE && it.identifier == request_id);
         match (eap.stage.clone(), response.and_then(wire::Eap::method)) {
             (Stage::Identity, Some((EapType::IDENTITY, name))) if let Some(message) = response => {
-                let own = radius::connection_for_user(half_open, datagram, connection, name, ctx);
+                // The user's connection determines the method.
+                let user = gateway.matching.user(name);
+                let own = radius::connections(half_open, datagram, connection, &user, ctx)
+                    .next()
+                    .unwrap_or(connection);
                 match &own.remote_auth {
                     _ if eap.eap_only && !own.allows_eap_only() => {
                         let refused = (None, "the user's EAP method does not allow EAP-only authentication");
@@ -288,19 +293,25 @@ fn initial_state<'a>(
         Some(id) => Some(id.identity().ok_or(refused("unsupported identity type"))?),
         None => None,
     };
-    let (suite, address) = (&half_open.suite, datagram.peer.ip());
-    let uses_eap = |connection: &&Connection| connection.remote_auth.is_eap();
+    let claimed_id = id_i.identity().unwrap_or(Identity::ANY);
+    let claims = Claims {
+        address: datagram.peer.ip(),
+        suite: half_open.suite.into(),
+        id_i: &claimed_id,
+        id_r: requested_id.as_ref(),
+        method: Claimed::EapStart,
+    };
     let with_credential = |connection: &'a Connection| Some(connection).zip(connection.credential());
-    let chosen = negotiate::connections(ctx.gateway, suite, address, None, requested_id.as_ref())
-        .filter(uses_eap)
-        .find_map(with_credential);
+    let chosen = ctx.gateway.candidates(&claims).into_iter().find_map(with_credential);
     let (connection, credential) =
         chosen.ok_or(refused("no AUTH payload, and no matching connection uses EAP"))?;
     //= EX-15
     //= TL-5
     let eap_only = payloads.has_notify(NotifyType::EAP_ONLY_AUTHENTICATION)
-        && negotiate::connections(ctx.gateway, suite, address, None, Some(&connection.local_id))
-            .filter(uses_eap)
+        && ctx
+            .gateway
+            .candidates(&Claims { id_r: Some(&connection.local_id), ..claims })
+            .into_iter()
             .all(Connection::allows_eap_only);
     let needed = |payload: &&Payload| {
         !matches!(payload, Payload::Cert(_) | Payload::CertReq(_) | Payload::Vendor(_) | Payload::Eap(_))
@@ -328,7 +339,7 @@ fn accepts_password(
     name: &[u8],
     ctx: &Context<'_>,
 ) -> bool {
-    radius::connections(half_open, datagram, presented, &user_identity(name), ctx)
+    radius::connections(half_open, datagram, presented, &ctx.gateway.matching.user(name), ctx)
         .any(|connection| matches!(connection.remote_auth, Auth::Eap))
 }
 
@@ -350,19 +361,18 @@ fn verify_password<'a>(
     answer: &ChallengeResponse,
     ctx: &Context<'a>,
 ) -> Result<VerifiedUser<'a>, AuthFailure> {
-    // User names are case-insensitive.
-    let id = Identity::parse(&String::from_utf8_lossy(answer.user()).to_lowercase());
+    // With `Best`, a domain prefix is part of the name, as in strongSwan.
+    let matching = ctx.gateway.matching;
+    let id = matching.user(if matching == Matching::Best { &answer.name[..] } else { answer.user() });
     let dummy = PasswordHash::of("");
-    let known = ctx.gateway.password(&id).filter(|_| !id.data.is_empty());
+    let known = ctx.gateway.password_between(&presented.local_id, &id).filter(|_| !id.data.is_empty());
     let password = known.unwrap_or(&dummy);
     let authenticator = &challenge(half_open);
     let challenges = Challenges { authenticator, peer: &answer.peer_challenge, user: answer.user() };
     let is_correct = ct_eq(&challenges.nt_response(password), &answer.nt_response);
 
-    let (suite, address) = (&half_open.suite, datagram.peer.ip());
-    let connection =
-        negotiate::connections(ctx.gateway, suite, address, Some(&id), Some(&presented.local_id))
-            .find(|connection| matches!(connection.remote_auth, Auth::Eap));
+    let connection = radius::connections(half_open, datagram, presented, &id, ctx)
+        .find(|connection| matches!(connection.remote_auth, Auth::Eap));
     let reason = match (known, connection) {
         (None, _) => "no password for this user",
         _ if !is_correct => "wrong password",

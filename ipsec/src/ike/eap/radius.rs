@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::datagram::Datagram;
+use crate::policy::selection::{Claimed, Claims};
 use crate::policy::{Auth, Connection, Identity, Network, Pool, Radius};
 use crate::radius::{Accept, Access, AccessResponse, Attribute, Granted, SessionInfo};
 use crate::record::{IkeRecord, Session};
@@ -22,7 +23,7 @@ use crate::wire::{self, EapCode, Header, Payloads};
 
 use super::{Eap, Stage, User, failure};
 use crate::ike::responder::half_open::HalfOpen;
-use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult, negotiate};
+use crate::ike::{Action, Context, DropReason, Endpoint, Event, ExchangeResult};
 
 /// Maximum length of a name in one RADIUS attribute, in octets.
 const NAME_LEN_MAX: usize = 253;
@@ -117,7 +118,7 @@ impl Endpoint {
         let (connection, radius) = match known {
             Ok((connection, radius)) => (connection, radius.clone()),
             Err(reason) => {
-                let refused = (Some(user_identity(&conversation.user)), reason);
+                let refused = (Some(ctx.gateway.matching.user(&conversation.user)), reason);
                 return self.fail(header, datagram, failure(response.identifier), refused);
             }
         };
@@ -188,7 +189,7 @@ impl Endpoint {
             Err(RadiusQueryError::TooLong) => "the EAP message is too long for RADIUS",
             Err(RadiusQueryError::Overload) => return Err(DropReason::Overload),
         };
-        let refused = (Some(user_identity(&conversation.user)), reason);
+        let refused = (Some(ctx.gateway.matching.user(&conversation.user)), reason);
         self.fail(&header, &datagram, failure(conversation.identifier), refused)
     }
 
@@ -254,35 +255,25 @@ impl Authorization {
     }
 }
 
-/// Returns the connection, and thus the method, for the EAP identity `name`. Falls back to `presented`, the connection
-/// whose identity we sent.
-pub(in crate::ike) fn connection_for_user<'a>(
-    half_open: &HalfOpen,
-    datagram: &Datagram,
-    presented: &'a Connection,
-    name: &[u8],
-    ctx: &Context<'a>,
-) -> &'a Connection {
-    let id = user_identity(name);
-    let own = connections(half_open, datagram, presented, &id, ctx)
-        .find(|connection| connection.remote_auth.is_eap());
-    own.unwrap_or(presented)
-}
-
+/// Returns the EAP connections for a user, in the order in which they are tried. They have the local identity of
+/// `presented`, the connection whose identity we sent.
 pub(in crate::ike) fn connections<'a>(
     half_open: &HalfOpen,
     datagram: &Datagram,
     presented: &Connection,
-    id: &Identity,
+    user: &Identity,
     ctx: &Context<'a>,
-) -> impl Iterator<Item = &'a Connection> {
-    let address = datagram.peer.ip();
-    negotiate::connections(ctx.gateway, &half_open.suite, address, Some(id), Some(&presented.local_id))
-}
-
-/// Parses a user name as an identity. User names are case-insensitive.
-pub(in crate::ike) fn user_identity(name: &[u8]) -> Identity {
-    Identity::parse(&String::from_utf8_lossy(name).to_lowercase())
+) -> impl Iterator<Item = &'a Connection> + use<'a> {
+    let first_request = half_open.progress.eap.as_ref().map(|eap| &eap.first_request);
+    let id_i = first_request.and_then(|request| request.id_i()?.identity()).unwrap_or(Identity::ANY);
+    let claims = Claims {
+        address: datagram.peer.ip(),
+        suite: half_open.suite.into(),
+        id_i: &id_i,
+        id_r: Some(&presented.local_id),
+        method: Claimed::EapUser(user),
+    };
+    ctx.gateway.candidates(&claims).into_iter()
 }
 
 /// Determines the user that an Access-Accept authorizes, and the connection for that user.
@@ -296,7 +287,7 @@ fn admit<'a>(
 ) -> Result<Accepted<'a>, &'static str> {
     let Accept { key, user, granted, restrictions } = accept;
     let user = user.unwrap_or_else(|| conversation.user.clone());
-    let id = user_identity(&user);
+    let id = ctx.gateway.matching.user(&user);
     let presented = ctx.gateway.connection(&eap.connection).ok_or("the connection was removed")?;
     let own = connections(half_open, datagram, presented, &id, ctx).find(
         |connection| matches!(&connection.remote_auth, Auth::Radius(radius) if radius.name == conversation.radius),
@@ -306,7 +297,9 @@ fn admit<'a>(
     let connection = own.ok_or("no connection for this user")?;
     let policy =
         &ctx.gateway.radius(&conversation.radius).ok_or("the RADIUS servers were removed")?.restrictions;
-    let unenforced = restrictions.unenforced(connection.pool.as_deref(), &policy.ignored);
+    // Among several pools, the address might not come from the one that the server names.
+    let only_pool = connection.pools.first().filter(|_| connection.pools.len() == 1);
+    let unenforced = restrictions.unenforced(only_pool.map(String::as_str), &policy.ignored);
     let user = User { id, key, admitted, certified: None };
     Ok(Accepted { connection, user, unenforced, warn_only: policy.warn_only })
 }
@@ -321,11 +314,15 @@ pub(in crate::ike) fn assigned_address(
     v4: bool,
     ctx: &Context<'_>,
 ) -> Option<IpAddr> {
-    let in_pool = |ip: &IpAddr| pool.addresses.iter().any(|network| network.contains(*ip));
-    let address = chosen.iter().copied().find(|ip| ip.is_ipv4() == v4 && in_pool(ip))?;
+    let address = chosen.iter().copied().find(|ip| ip.is_ipv4() == v4 && pool.contains(*ip))?;
     if older.iter().any(|old| old.inner_addresses.contains(&address)) {
         return Some(address);
     }
     let alone = Network { address, prefix: if v4 { 32 } else { 128 } };
-    ctx.view.free_address(&Pool { addresses: vec![alone], ..pool.clone() }, peer, Some(address), v4)
+    ctx.view.free_address(
+        &Pool { addresses: vec![alone], ranges: Vec::new(), ..pool.clone() },
+        peer,
+        Some(address),
+        v4,
+    )
 }

@@ -20,7 +20,7 @@ use crate::policy::{Auth, Connection, IdKind, Identity};
 use crate::wire::eap_tls::Fragment;
 use crate::wire::{self, EapCode, EapType, Header, Payloads};
 
-use super::radius::{connections, user_identity};
+use super::radius::connections;
 use super::{Eap, Stage, User, failure, request};
 use crate::ike::responder::half_open::HalfOpen;
 use crate::ike::{Action, Context, DropReason, Endpoint, ExchangeResult, authentication};
@@ -87,7 +87,7 @@ impl Endpoint {
         (content, identifier): (&[u8], u8),
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
-        let name = user_identity(&session.name);
+        let name = ctx.gateway.matching.user(&session.name);
         let refused = |reason| (Some(name.clone()), reason);
         let fragment = match Fragment::parse(content) {
             Ok(fragment) if !fragment.start => fragment,

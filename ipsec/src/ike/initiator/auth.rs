@@ -82,14 +82,15 @@ impl Endpoint {
         let (message_id, int_auth) = (negotiated.next, negotiated.int_auth);
         let next_request = message_id.next().ok_or("message IDs exhausted")?;
         // Use the responder's address as its identity until it sends IDr.
-        let peer_id = responder_id.clone().unwrap_or_else(|| Identity::parse(&path.peer.ip().to_string()));
+        let peer_id = responder_id.clone().unwrap_or_else(|| path.peer.ip().into());
+        let local_id = connection.own_identity(None, path.local.ip());
         let made = sa::keys(&keys, suite.protection, Side::Us, self.guard.epoch, ctx);
         let (mut seal, open) = made.ok_or("the keys do not fit the suite")?;
         let policy = self.starts.wanted(connection).next();
         let policy = policy.or(connection.children.first()).ok_or("the connection has no child")?;
         let spi_in = self.fresh_child_spi(ctx).ok_or("no free SPI")?;
 
-        let id_i = Id::new(&connection.local_id);
+        let id_i = Id::new(&local_id);
         let known = ppk::initiator_keys(connection, (suite.prf, &keys), announced.ppk, ctx)?;
         let build_auth = |sk_p| {
             let (prf, message, nonce, int_auth) = (suite.prf, &request, &nonce_r, &int_auth);
@@ -140,7 +141,7 @@ impl Endpoint {
             peer_spi,
             initiator: Side::Us,
             connection: connection.name.clone(),
-            local_id: connection.local_id.clone(),
+            local_id,
             peer_id,
             path,
             suite,
@@ -205,7 +206,7 @@ impl Endpoint {
             };
         let mut steps = Vec::new();
         let mut record = record.clone();
-        if connection.remote_id.identity().is_none() {
+        if connection.peer_identity().is_none() {
             record.peer_id = claimed_id.clone();
             steps.push(Step::Identified(claimed_id));
         }
@@ -281,7 +282,7 @@ fn verify_responder(
     let (id, auth) = (payloads.id_r(), payloads.auth().ok_or("no AUTH")?);
     let id = id.ok_or("no IDr")?;
     let claimed_id = id.identity().ok_or("unsupported identity type")?;
-    if !connection.remote_id.matches(&claimed_id) {
+    if !connection.admits(&claimed_id) {
         return Err("the responder's identity does not match remote.id");
     }
     let (prf, message, nonce) = (record.suite.prf, &ours.init_response, &ours.child.nonce);
@@ -289,7 +290,8 @@ fn verify_responder(
     let mixed = ppk::initiator_keys(connection, (prf, &record.keys), has_ppk, ctx)?.map(|(_, mixed)| mixed);
     let (sk_p, int_auth) = (&mixed.as_ref().unwrap_or(&record.keys).pr, &IntAuth(ours.int_auth.clone()));
     let input = AuthInput { prf, message, nonce, sk_p, int_auth };
-    let certified = authentication::verify(input, connection, (id, &claimed_id), (payloads, auth), ctx)?;
+    let identities = (id, &claimed_id, &record.local_id);
+    let certified = authentication::verify(input, connection, identities, (payloads, auth), ctx)?.certified;
     Ok(VerifiedResponder { identity: claimed_id, certified, mixed })
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::admission::secrets_for;
 use crate::datagram::Datagram;
 use crate::limits;
-use crate::policy::{Connection, Identity, Unique};
+use crate::policy::{Connection, Identity, Unique, pool};
 use crate::record::{IkeRecord, Mobility, Path, PeerSupports, Phase, Reply, Side, Step};
 use crate::types::{MessageId, Millis, Revision, Spi};
 use crate::wire::{
@@ -163,7 +163,7 @@ impl Endpoint {
             older.extend(reauthenticated(connection, peer_id, payloads, datagram, ctx));
         }
         let half_open = self.half_open.get_mut(spi).ok_or(DropReason::UnknownSpi)?;
-        let mut record = new_record(half_open, connection, peer_id.clone(), datagram, payloads, ctx);
+        let mut record = new_record(half_open, connection, peer, datagram, payloads, ctx);
         // Only IKE_SA_INIT has shown that the peer receives packets at its address.
         if connection.routes_unknown_peers(gateway.dialect)
             && record.path.peer.ip() != half_open.path.peer.ip()
@@ -187,6 +187,9 @@ impl Endpoint {
         record.session = admitted.as_ref().map(|it| it.session(spi, self.guard.epoch, ctx.utc));
         record.certified.clone_from(certified);
         record.secrets = secrets_for(gateway, connection, &record, ppk_id.as_deref());
+        if let Some((best, used)) = record.secrets.first_mut().zip(peer.psk.as_ref()) {
+            best.clone_from(used);
+        }
         let chosen = admitted.as_ref().map_or(&[][..], |it| &it.granted.addresses);
         let mut reply = auth_payloads.clone();
         let (auth_lifetime, lifetime_notify) = reauth::require(connection, ctx.utc).unzip();
@@ -333,7 +336,7 @@ impl Endpoint {
 fn new_record(
     half_open: &HalfOpen,
     connection: &Connection,
-    peer_id: Identity,
+    peer: &PeerAuthenticated,
     datagram: &Datagram,
     payloads: &Payloads,
     ctx: &Context<'_>,
@@ -346,8 +349,8 @@ fn new_record(
         peer_spi: half_open.peer_spi,
         initiator: Side::Peer,
         connection: connection.name.clone(),
-        local_id: connection.local_id.clone(),
-        peer_id,
+        local_id: peer.local_id.clone(),
+        peer_id: peer.peer_id.clone(),
         path,
         suite: half_open.suite,
         keys: half_open.keys.clone(),
@@ -454,8 +457,8 @@ fn lease(
     older: &[Arc<IkeRecord>],
     ctx: &Context<'_>,
 ) -> Result<Leases, Notify> {
-    let pool = connection.pool.as_deref().and_then(|name| ctx.gateway.pool(name));
-    let Some(pool) = pool else {
+    let pools = pool::joined(ctx.gateway.pools_of(connection));
+    let Some(pool) = pools.as_deref() else {
         return Ok(Leases { addresses: Vec::new(), reply: configuration::query_reply(request) });
     };
     let request = request
@@ -467,7 +470,7 @@ fn lease(
             let kept = older
                 .iter()
                 .flat_map(|old| &old.inner_addresses)
-                .find(|ip| ip.is_ipv4() == v4 && pool.addresses.iter().any(|network| network.contains(**ip)));
+                .find(|ip| ip.is_ipv4() == v4 && pool.contains(**ip));
             let leased = assigned_address(pool, peer, chosen, older, v4, ctx)
                 .or_else(|| kept.copied())
                 .or_else(|| ctx.view.free_address(pool, peer, requested, v4));
@@ -477,7 +480,9 @@ fn lease(
     if addresses.is_empty() {
         return Err(Notify::bare(NotifyType::INTERNAL_ADDRESS_FAILURE));
     }
-    let reply = Some(configuration::lease_reply(request, &addresses, pool, connection));
+    let used = ctx.gateway.pools_of(connection).filter(|pool| addresses.iter().any(|ip| pool.contains(*ip)));
+    let reply =
+        pool::joined(used).map(|used| configuration::lease_reply(request, &addresses, &used, connection));
     Ok(Leases { addresses, reply })
 }
 

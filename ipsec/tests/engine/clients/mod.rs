@@ -96,7 +96,7 @@ fn gateway(profile: &Profile, corp: &Corp) -> Gateway {
     connection.children[0].rekey_after_ms = 60 * MINUTE_MS;
     if !laptop {
         connection.remote_id = IdPattern("*".into());
-        connection.pool = None;
+        connection.pools.clear();
         connection.children[0].remote_ts =
             ["10.20.0.0/16", "10.30.0.0/15"].map(net).map(Selector::network).to_vec();
     }

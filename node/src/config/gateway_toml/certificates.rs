@@ -168,11 +168,11 @@ impl<'a> Compiler<'a> {
         Arc::new(authorities.with_policy(strictness))
     }
 
-    /// Reads the gateway's certificate chain and key, and the identity that they certify.
+    /// Reads the gateway's certificate chain and key, and the identity that they certify. `id` is from `local_id`.
     pub(super) fn credential(
         &self,
         side: &mut Reader<'a, '_>,
-        id: Option<&str>,
+        id: Option<Option<&str>>,
     ) -> Option<(Arc<Credential>, Identity)> {
         let cert = side.required("cert", "cert = \"gw.pem\"   (the gateway's certificate, then its chain)");
         let key = side.required("key", "key = \"gw.key\"");
@@ -202,9 +202,7 @@ impl<'a> Compiler<'a> {
         }
         credential.chain.iter().for_each(|certificate| self.check_validity(certificate, &cert, true));
         let own = credential.certificate();
-        let subject = Identity::subject_of(own);
-        let text = id?;
-        let identity = if subject.to_string() == text { subject } else { Identity::parse(text) };
+        let (identity, text) = (self.certified_identity(id?, own), id?.unwrap_or_default());
         if !identity.is_named_by(own) {
             let text =
                 format!("the certificate does not contain the identity {text:?}, so clients would reject it");

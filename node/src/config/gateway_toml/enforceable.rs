@@ -8,11 +8,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use ipsec::limits::{CHILDREN_PER_IKE_SA, PROPOSALS_MAX, SUBNETS_MAX};
-use ipsec::policy::{Connection, Dialect, Network, Pool, Selector, Start};
+use ipsec::policy::{Connection, Dialect, IkeProposal, Network, Pool, Selector, Start};
 
 use super::Compiler;
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::reader::Located;
+
+/// How many earlier lists of IKE proposals a connection's list is compared with.
+const OFFERS_COMPARED: usize = 64;
 
 /// Blocks that the host itself needs. A routed network that contains one is part of a split default route.
 const RESERVED: [(&str, Network); 4] = [
@@ -59,6 +62,8 @@ impl Compiler<'_> {
             Dialect::V1 => children.flat_map(|child| child.remote_ts.clone()).chain(leased).collect(),
             _ => Vec::new(),
         };
+        // Building an offer is expensive, and connections share few lists of proposals.
+        let mut offers: Vec<(&[IkeProposal], bool)> = Vec::new();
         for (span, connection) in connections {
             let name = &connection.name;
             let error = |text: String| self.notes.error(Code::Unenforceable, span.clone(), text);
@@ -81,7 +86,7 @@ impl Compiler<'_> {
             }
             let local_ts = connection.children.iter().flat_map(|child| &child.local_ts);
             let subnets = local_ts.filter_map(Selector::as_network).collect::<BTreeSet<_>>().len();
-            if connection.pool.is_some() && subnets > SUBNETS_MAX {
+            if !connection.pools.is_empty() && subnets > SUBNETS_MAX {
                 error(format!(
                     "connection {name:?} has {subnets} local networks; clients can be sent {SUBNETS_MAX}"
                 ));
@@ -93,7 +98,14 @@ impl Compiler<'_> {
                 if connection.starts_automatically() { error(text) } else { warn(text) }
             }
             let long_esp = connection.children.iter().any(|child| child.esp.len() > PROPOSALS_MAX);
-            if long_esp || !ipsec::ike::fits_one_offer(&connection.ike) {
+            let known =
+                offers.iter().rev().take(OFFERS_COMPARED).find(|(ike, _)| **ike == connection.ike[..]);
+            let fits = known.map(|&(_, fits)| fits).unwrap_or_else(|| {
+                let fits = ipsec::ike::fits_one_offer(&connection.ike);
+                offers.push((&connection.ike, fits));
+                fits
+            });
+            if long_esp || !fits {
                 warn(format!(
                     "connection {name:?} accepts all its proposals, but offers only the first {PROPOSALS_MAX} when it initiates or rekeys"
                 ));

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use ipsec::policy::{Connection, Ppk, SharedSecret};
+use ipsec::policy::{Connection, Gateway, Ppk, SecretKind};
 
 use super::{Compiler, id_pattern};
 use crate::config::diagnostic::{Code, Diagnostic};
@@ -22,10 +22,11 @@ impl<'a> Compiler<'a> {
     }
 
     /// Warns if a connection uses a PPK but none matches, which would otherwise show only when a peer connects.
-    pub(super) fn check_ppks(&self, connections: &[(Range<usize>, Connection)], ppks: &[SharedSecret]) {
-        for (span, Connection { name, ppk, .. }) in connections {
-            let known = ppks.iter().flat_map(|secret| &secret.ids).any(|id| ppk.id.may_overlap(id));
-            if !known && *ppk != Ppk::default() {
+    pub(super) fn check_ppks(&self, gateway: &Gateway, spans: &[Range<usize>]) {
+        let missing =
+            gateway.without_secret(SecretKind::Ppk, gateway.connections.iter().map(|it| &it.ppk.id));
+        for (span, Connection { name, ppk, .. }) in spans.iter().zip(&gateway.connections) {
+            if missing.contains(&ppk.id) && *ppk != Ppk::default() {
                 let text = format!("no post-quantum pre-shared key matches connection {name:?}");
                 let id = &ppk.id.0;
                 let help = format!("add  [secrets.NAME] with ids = [{id:?}] and ppk = {{ file = \"…\" }}");

@@ -13,14 +13,14 @@ pub(super) fn check(observe: &Observe, gateway: &Gateway, state: &State) {
     let (leases, mut full, mut nearly_full) = (state.leases(), Vec::new(), Vec::new());
     for pool in &gateway.pools {
         for (v4, family) in [(true, "IPv4"), (false, "IPv6")] {
-            let networks = pool.addresses.iter().filter(|network| network.address.is_ipv4() == v4);
-            let size = networks.clone().map(Leases::capacity).fold(0, u128::saturating_add);
+            let ranges = pool.leasable(v4);
+            let size = ranges.clone().map(Leases::capacity).fold(0, u128::saturating_add);
             let threshold = size - size / NEARLY_FULL_ONE_IN;
             // Leases in a huge pool are too scattered to count cheaply, and too few to fill it.
             if size == 0 || (leases.held_len() as u128) < threshold {
                 continue;
             }
-            let held: u128 = networks.map(|network| leases.held_in(network) as u128).sum();
+            let held: u128 = ranges.map(|range| leases.held_in(range) as u128).sum();
             if held >= threshold {
                 let list = if held >= size { &mut full } else { &mut nearly_full };
                 list.push(format!("pool {}: {held} of {size} {family} addresses are in use", pool.name));
