@@ -55,6 +55,7 @@ mod quick;
 mod quorum_loss;
 mod radius;
 mod radius_restrictions;
+mod reauth;
 mod redundant_paths;
 mod rekey;
 mod rekey_groups;
@@ -65,6 +66,7 @@ mod rolling_upgrade;
 mod runbook;
 mod site_to_site;
 mod spare_voters;
+mod start_child;
 mod startup;
 mod steps;
 mod systemd_late_address;
@@ -126,6 +128,8 @@ pub fn all() -> Vec<Scenario> {
         systemd_service::LIST,
         mobike::LIST,
         initiator::LIST,
+        start_child::LIST,
+        reauth::LIST,
         post_quantum::LIST,
         site_to_site::LIST,
         checker_self_test::LIST,

@@ -27,6 +27,8 @@ pub struct Settings {
     pub passwords: bool,
     /// Reuses an existing IKE SA for an equivalent connection.
     pub shares_ike_sas: bool,
+    /// Reauthenticates by creating the new IKE SA before deleting the old one.
+    pub make_before_break: bool,
     /// Runs the strongSwan version from `newer`.
     pub newer: bool,
     pub signatures: Signatures,
@@ -53,6 +55,7 @@ impl Default for Settings {
             fragment_size: 1_280,
             passwords: false,
             shares_ike_sas: true,
+            make_before_break: false,
             newer: false,
             signatures: Signatures::Digital,
         }
@@ -71,6 +74,7 @@ impl Settings {
   retransmit_tries = {tries}
   dos_protection = {dos_protection}
   reuse_ikesa = {reuse_ikesa}
+  make_before_break = {make_before_break}
   fragment_size = {fragment_size}
   signature_authentication = {digital}
   rsa_pss = {pss}
@@ -102,6 +106,7 @@ impl Settings {
             kernel = "kernel-libipsec kernel-netlink socket-default",
             timeout = self.retransmit_timeout,
             tries = self.retransmit_tries,
+            make_before_break = self.make_before_break,
             fragment_size = self.fragment_size,
             digital = self.signatures != Signatures::Classic,
             pss = self.signatures == Signatures::Pss,

@@ -172,6 +172,11 @@ impl Charon {
         })
     }
 
+    /// Starts a reauthentication of a connection.
+    pub fn reauthenticate(&self, connection: &str) -> Result {
+        self.vici()?.call_ok("rekey", &Section::new().with("ike", connection).with("reauth", "yes"))
+    }
+
     /// Deletes the IKE SA of a connection, and waits for the peer's response.
     pub fn terminate(&self, connection: &str) -> Result {
         let message = Section::new().with("ike", connection).with("timeout", "20000");
