@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use testbed::net::charon::newer;
+use testbed::net::vm::image;
 use testbed::net::world::{TestEnv, sandbox};
 use testbed::scenarios::Scenario;
 use testbed::support::cargo;
@@ -210,12 +211,15 @@ fn netns(chosen: &[Scenario], full: bool, built: bool, report: Option<PathBuf>) 
     if !built && !sandbox::inside() {
         cargo::build_program()?;
     }
-    let needs_newer = chosen.iter().any(|it| it.name.starts_with(scenarios::NEWER));
-    if needs_newer
-        && !sandbox::inside()
-        && let Err(why) = newer::install()
-    {
-        println!("  {why}");
+    let downloads =
+        [(scenarios::NEWER, newer::install as fn() -> Result), (scenarios::VIRTUAL, image::install)];
+    for (prefix, install) in downloads {
+        if !sandbox::inside()
+            && chosen.iter().any(|it| it.name.starts_with(prefix))
+            && let Err(why) = install()
+        {
+            println!("  {why}");
+        }
     }
     sandbox::enter()?;
     let ended = scenarios::run(chosen, full)?;

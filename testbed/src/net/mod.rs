@@ -5,4 +5,5 @@ pub(crate) mod client;
 pub(crate) mod population;
 pub(crate) mod streams;
 pub mod tshark;
+pub mod vm;
 pub mod world;

@@ -38,6 +38,7 @@ mod host_guard;
 mod host_reconcile;
 mod host_requirements;
 mod http_limits;
+mod independent_peers;
 mod init_flood;
 mod initiator;
 mod join_refusals;
@@ -87,6 +88,9 @@ use crate::support::outcome::{Context, Result, Stop};
 /// Scenarios with this name prefix need a newer strongSwan than the host's.
 pub const NEWER: &str = "s11-mlkem";
 
+/// Scenarios with this name prefix need the virtual machine.
+pub const VIRTUAL: &str = "y1";
+
 /// A named test scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
@@ -132,6 +136,7 @@ pub fn all() -> Vec<Scenario> {
         reauth::LIST,
         post_quantum::LIST,
         site_to_site::LIST,
+        independent_peers::LIST,
         checker_self_test::LIST,
         failover_download::LIST,
         failover_many_tunnels::LIST,

@@ -20,8 +20,8 @@ const QUICK: &[&str] =
     &["o5-alerts", "q1-connect", "q2-failover", "q3-drain", "q4-join-leave", "q5-partition", "s2-pfs-group"];
 
 /// Name prefixes of the scenarios that must run alone.
-const EXCLUSIVE_PREFIXES: [&str; 10] =
-    ["s4", "s7", "c1", "c2", "c7", "g", "n", "v1-distant", "v2-silence", "x8"];
+const EXCLUSIVE_PREFIXES: [&str; 11] =
+    ["s4", "s7", "c1", "c2", "c7", "g", "n", "v1-distant", "v2-silence", "y1", "x8"];
 
 /// Returns the scenarios of a tier: those that run in parallel, and those that run alone.
 pub fn of_tier(full: bool) -> (Vec<Scenario>, Vec<Scenario>) {
