@@ -10,6 +10,8 @@
 //! `webpki` builds paths and checks name constraints and basic constraints. It rejects what it cannot check: a path is
 //! invalid if one of its CAs constrains directory names or email addresses.
 
+mod constraints;
+mod der;
 mod name;
 mod revocation;
 mod trust;
@@ -22,12 +24,15 @@ use x509_parser::asn1_rs::{Any, Oid, oid};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+pub use constraints::{Constraints, Family, PathProfile, Strength};
 pub use name::{NameAttribute, name_attributes, name_text, same_name};
 pub use revocation::{CrlError, IssuerId, RevocationList, Revocations};
-pub use trust::{CertificationPath, ChainError, PathLink, RevocationPolicy, TrustStore};
+pub use trust::{
+    CertificationPath, ChainError, MissingCrl, PathLink, PeerRules, RevocationPolicy, TrustStore,
+};
 
 use crate::hash::sha1;
-use crate::signature::{PrivateKeyError, SigningKey, VerifyingKey};
+use crate::signature::{KeyType, PrivateKeyError, SigningKey, VerifyingKey};
 
 /// A parsed certificate.
 #[derive(Clone, PartialEq, Eq)]
@@ -142,6 +147,33 @@ impl Certificate {
     /// Returns whether subject and issuer are equal, as in a root certificate.
     pub fn is_self_issued(&self) -> bool {
         self.subject == self.issuer
+    }
+
+    /// Returns the distribution points that can be fetched: those with an HTTP URL.
+    pub fn http_crl_urls(&self) -> impl Iterator<Item = &String> {
+        let is_http =
+            |url: &&String| url.get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http://"));
+        self.crl_urls.iter().flatten().filter(is_http)
+    }
+
+    fn is_issued_by(&self, ca: &Certificate) -> bool {
+        self.issuer == ca.subject && der::Signed::read(&self.der).is_some_and(|signed| signed.is_from(ca))
+    }
+
+    fn key_strength(&self) -> Strength {
+        let Some(key) = &self.key else { return Strength::UNKNOWN };
+        let family = match key.kind() {
+            KeyType::Rsa => Family::Rsa,
+            KeyType::P256 | KeyType::P384 | KeyType::P521 => Family::Ecdsa,
+            KeyType::Ed25519 => Family::EdDsa,
+        };
+        Strength { family, bits: key.bits() }
+    }
+
+    fn signature_strength(&self) -> Strength {
+        der::Signed::read(&self.der)
+            .and_then(|signed| signed.scheme())
+            .map_or(Strength::UNKNOWN, Strength::from)
     }
 }
 

@@ -32,6 +32,8 @@ pub enum Cipher {
     ChaCha20Poly1305,
     AesCbc128,
     AesCbc256,
+    AesGcm192,
+    AesCbc192,
 }
 
 /// An integrity algorithm, named with the number of bits that go into the ICV (RFC 4868, RFC 2404).
@@ -52,18 +54,20 @@ pub struct Protection {
 }
 
 impl Cipher {
-    pub const ALL: [Cipher; 5] = [
+    pub const ALL: [Cipher; 7] = [
         Cipher::AesGcm128,
         Cipher::AesGcm256,
         Cipher::ChaCha20Poly1305,
         Cipher::AesCbc128,
         Cipher::AesCbc256,
+        Cipher::AesGcm192,
+        Cipher::AesCbc192,
     ];
 
     pub fn is_aead(self) -> bool {
         match self {
-            Cipher::AesGcm128 | Cipher::AesGcm256 | Cipher::ChaCha20Poly1305 => true,
-            Cipher::AesCbc128 | Cipher::AesCbc256 => false,
+            Cipher::AesGcm128 | Cipher::AesGcm192 | Cipher::AesGcm256 | Cipher::ChaCha20Poly1305 => true,
+            Cipher::AesCbc128 | Cipher::AesCbc192 | Cipher::AesCbc256 => false,
         }
     }
 
@@ -71,6 +75,7 @@ impl Cipher {
     fn key_len(self) -> usize {
         match self {
             Cipher::AesGcm128 | Cipher::AesCbc128 => 16,
+            Cipher::AesGcm192 | Cipher::AesCbc192 => 24,
             Cipher::AesGcm256 | Cipher::AesCbc256 | Cipher::ChaCha20Poly1305 => 32,
         }
     }
@@ -172,6 +177,8 @@ impl fmt::Display for Protection {
             Cipher::ChaCha20Poly1305 => "chacha20poly1305",
             Cipher::AesCbc128 => "aes128",
             Cipher::AesCbc256 => "aes256",
+            Cipher::AesGcm192 => "aes192gcm16",
+            Cipher::AesCbc192 => "aes192",
         })?;
         f.write_str(match self.integ {
             None => "",

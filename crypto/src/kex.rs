@@ -1,4 +1,4 @@
-//! IKEv2 key exchange methods: Curve25519 (RFC 8031), ECP-256/384 (RFC 5903), MODP-2048/3072/4096 (RFC 3526), ML-KEM
+//! IKEv2 key exchange methods: Curve25519 (RFC 8031), ECP-256/384/521 (RFC 5903), MODP-2048/3072/4096 (RFC 3526), ML-KEM
 //! (FIPS 203), and MODP-1024 (RFC 2409) for legacy clients.
 //!
 //! ```text
@@ -38,6 +38,7 @@ pub enum Group {
     Modp4096,
     Ecp256,
     Ecp384,
+    Ecp521,
     Curve25519,
     MlKem512,
     MlKem768,
@@ -45,13 +46,14 @@ pub enum Group {
 }
 
 impl Group {
-    pub const ALL: [Group; 10] = [
+    pub const ALL: [Group; 11] = [
         Group::Modp1024,
         Group::Modp2048,
         Group::Modp3072,
         Group::Modp4096,
         Group::Ecp256,
         Group::Ecp384,
+        Group::Ecp521,
         Group::Curve25519,
         Group::MlKem512,
         Group::MlKem768,
@@ -67,6 +69,7 @@ impl Group {
             Group::Modp4096 => 512,
             Group::Ecp256 => 64,
             Group::Ecp384 => 96,
+            Group::Ecp521 => 132,
             Group::Curve25519 => 32,
             Group::MlKem512 => 800,
             Group::MlKem768 => 1_184,
@@ -106,6 +109,7 @@ impl Group {
             Group::Modp4096 => 64,
             Group::Ecp256 | Group::Curve25519 => 32,
             Group::Ecp384 => 48,
+            Group::Ecp521 => 66,
             Group::MlKem512 | Group::MlKem768 | Group::MlKem1024 => mlkem::SEED_LEN,
         }
     }
@@ -140,6 +144,10 @@ impl PrivateKey {
         let mut octets = Zeroizing::new(vec![0; group.private_len()]);
         loop {
             rng.fill(&mut octets);
+            if group == Group::Ecp521 {
+                // 521 bits are 65 bytes and one bit.
+                octets[0] &= 1;
+            }
             // `import` rejects a scalar that is 0 or not below the curve order: at most once in 2^32 draws.
             if let Ok(key) = PrivateKey::import(group, &octets) {
                 return key;
@@ -157,7 +165,7 @@ impl PrivateKey {
                 let public = modp::public(group, octets).ok_or(InvalidPrivateKey)?;
                 (Key::Modp(Secret::from_slice(octets)), public)
             }
-            Group::Ecp256 | Group::Ecp384 => {
+            Group::Ecp256 | Group::Ecp384 | Group::Ecp521 => {
                 let key = EcpKey::import(group, octets).ok_or(InvalidPrivateKey)?;
                 let public = key.public();
                 (Key::Ecp(key), public)

@@ -6,6 +6,7 @@
 //!   prf, kex  IKEv2 key derivation and key exchange
 //!   cipher    protection of ESP packets and IKE messages: `SealKey`, `OpenKey`
 //!   signature, certificate   digital signatures, X.509 path validation and CRLs
+//!   container certificates and keys in PEM, DER and PKCS #12, with or without a passphrase
 //!   sealing   encryption of state at rest
 //!   mschapv2  MS-CHAPv2 password authentication
 //!   tls       the TLS handshake of EAP-TLS
@@ -21,6 +22,7 @@
 
 pub mod certificate;
 pub mod cipher;
+pub mod container;
 pub mod hash;
 pub mod kex;
 pub mod mschapv2;

@@ -51,6 +51,7 @@ pub enum KeyType {
     Rsa,
     P256,
     P384,
+    P521,
     Ed25519,
 }
 
@@ -103,6 +104,7 @@ impl SigningKey {
         let curves = [
             (KeyType::P256, &lc::ECDSA_P256_SHA256_ASN1_SIGNING, &lc::ECDSA_P256_SHA256_FIXED_SIGNING),
             (KeyType::P384, &lc::ECDSA_P384_SHA384_ASN1_SIGNING, &lc::ECDSA_P384_SHA384_FIXED_SIGNING),
+            (KeyType::P521, &lc::ECDSA_P521_SHA512_ASN1_SIGNING, &lc::ECDSA_P521_SHA512_FIXED_SIGNING),
         ];
         for (kind, der, fixed) in curves {
             let pair = |algorithm| EcdsaKeyPair::from_private_key_der(algorithm, octets);
@@ -131,6 +133,7 @@ impl SigningKey {
             ],
             KeyType::P256 => &[Ecdsa(Sha256), EcdsaFixed(Sha256)],
             KeyType::P384 => &[Ecdsa(Sha384), EcdsaFixed(Sha384)],
+            KeyType::P521 => &[Ecdsa(Sha512), EcdsaFixed(Sha512)],
             KeyType::Ed25519 => &[Scheme::Ed25519],
         }
     }
@@ -203,6 +206,16 @@ impl VerifyingKey {
         self.kind
     }
 
+    /// Returns the size of the modulus or of the curve.
+    pub fn bits(&self) -> u16 {
+        match self.kind {
+            KeyType::Rsa => legacy::modulus_bits(&self.octets).unwrap_or(0),
+            KeyType::P256 | KeyType::Ed25519 => 256,
+            KeyType::P384 => 384,
+            KeyType::P521 => 521,
+        }
+    }
+
     /// Returns the SHA-1 hash of the raw key, the usual subject key identifier (RFC 5280, 4.2.1.2).
     pub fn sha1(&self) -> [u8; 20] {
         crate::hash::sha1(&[&self.octets])
@@ -230,8 +243,12 @@ impl VerifyingKey {
             (KeyType::P384, Ecdsa(Sha256)) => &lc::ECDSA_P384_SHA256_ASN1,
             (KeyType::P384, Ecdsa(Sha384)) => &lc::ECDSA_P384_SHA384_ASN1,
             (KeyType::P384, Ecdsa(Sha512)) => &lc::ECDSA_P384_SHA512_ASN1,
+            (KeyType::P521, Ecdsa(Sha256)) => &lc::ECDSA_P521_SHA256_ASN1,
+            (KeyType::P521, Ecdsa(Sha384)) => &lc::ECDSA_P521_SHA384_ASN1,
+            (KeyType::P521, Ecdsa(Sha512)) => &lc::ECDSA_P521_SHA512_ASN1,
             (KeyType::P256, EcdsaFixed(Sha256)) => &lc::ECDSA_P256_SHA256_FIXED,
             (KeyType::P384, EcdsaFixed(Sha384)) => &lc::ECDSA_P384_SHA384_FIXED,
+            (KeyType::P521, EcdsaFixed(Sha512)) => &lc::ECDSA_P521_SHA512_FIXED,
             (KeyType::Ed25519, Scheme::Ed25519) => &lc::ED25519,
             _ => return None,
         })
@@ -253,10 +270,10 @@ impl fmt::Debug for VerifyingKey {
 impl fmt::Display for PrivateKeyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            PrivateKeyError::Absent => "it contains no private key (PEM)",
-            PrivateKeyError::Encrypted => "the key is encrypted, and passphrases are not supported",
+            PrivateKeyError::Absent => "it contains no private key",
+            PrivateKeyError::Encrypted => "the key is encrypted",
             PrivateKeyError::Unsupported => {
-                "unsupported key: use RSA (2048 bits or more), ECDSA P-256 or P-384, or Ed25519"
+                "unsupported key: use RSA (2048 bits or more), ECDSA P-256, P-384 or P-521, or Ed25519"
             }
         })
     }

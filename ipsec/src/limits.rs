@@ -202,6 +202,8 @@ pub const CLASSES_MAX: usize = 4;
 pub const TERMINATE_BATCH_MAX: usize = 4;
 /// Certificates processed per message. Every implementation must accept four.
 pub const CERTIFICATES_MAX: usize = 8;
+/// IKE_AUTH messages that wait for a CRL, in one segment. Further ones are dropped, and the peer retransmits them.
+pub const CRL_WAITS_MAX: usize = 32;
 /// CAs announced to an unauthenticated peer. Their hashes must fit in IKE_SA_INIT.
 pub const CERTREQ_CAS_MAX: usize = 24;
 /// Fragments per message. Windows has been seen to send 29.

@@ -56,6 +56,8 @@ pub struct Gateway {
     pub radius: Vec<Arc<Radius>>,
     /// Sources of CRLs.
     pub crl_sources: Vec<Arc<CrlSource>>,
+    /// `None` if CRLs are not fetched from the distribution points of certificates.
+    pub crl_discovery: Option<Arc<CrlDiscovery>>,
     /// The CRLs in force, applied to all CAs of this configuration.
     pub revocations: Revocations,
     /// The service addresses at which peers reach the gateway, on any node.
@@ -190,6 +192,15 @@ pub struct CrlSource {
     pub certificates: Vec<Certificate>,
     /// HTTP URLs of the CRLs.
     pub urls: Vec<String>,
+}
+
+/// The certificates whose CRL distribution points are followed.
+#[derive(Debug, Default)]
+pub struct CrlDiscovery {
+    /// All configured CAs.
+    pub authorities: TrustStore,
+    /// The pinned certificates, which a peer need not send.
+    pub pinned: Vec<Certificate>,
 }
 
 /// The authentication method of one side. `C` is our credential (local side) or the trusted CAs (remote side).

@@ -12,14 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateRevocationListDer, SubjectPublicKeyInfoDer};
-use webpki::{BorrowedCertRevocationList, RawPublicKeyEntity};
+use webpki::BorrowedCertRevocationList;
 use x509_parser::asn1_rs::{Any, Class, Tag};
 use x509_parser::extensions::{DistributionPointName, GeneralName, ParsedExtension, X509Extension};
 use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 
+use super::der::{Signed, element};
 use super::{Certificate, same_name};
 use crate::hash::sha256;
 
@@ -76,19 +77,15 @@ impl RevocationList {
 
     //= RV-2
     fn from_der(der: &[u8], cas: &[Certificate]) -> Result<RevocationList, CrlError> {
-        let CrlEnvelope { signed, algorithm, signature, issuer, this_update, next_update, number, scope } =
+        let CrlEnvelope { signed, version_1_entries, issuer, this_update, next_update, number, scope } =
             CrlEnvelope::read(der).ok_or(CrlError::Malformed)?;
         let mut named = cas.iter().filter(|it| same_name(&it.subject, issuer)).peekable();
         named.peek().ok_or(CrlError::UnknownIssuer)?;
-        let signer = named.find(|it| it.can_sign_crls && has_signed(it, algorithm, signed, signature));
+        let signer = named.find(|it| it.can_sign_crls && signed.is_from(it));
         let issuer = IssuerId::of(signer.ok_or(CrlError::Signature)?);
         // Parse the entries, which may be many, only after the signature is verified.
-        let list = BorrowedCertRevocationList::from_der(der).map_err(|_| CrlError::Unsupported)?;
-        let mut serials = Vec::new();
-        for entry in &list {
-            let entry = entry.map_err(|_| CrlError::Unsupported)?;
-            serials.push(trimmed(entry.serial_number).into());
-        }
+        let serials = version_1_entries.map_or_else(|| version_2_serials(der), version_1_serials);
+        let mut serials = serials.ok_or(CrlError::Unsupported)?;
         serials.sort_unstable();
         let number = number.unwrap_or_default();
         Ok(RevocationList { der: der.to_vec(), issuer, this_update, next_update, number, scope, serials })
@@ -104,6 +101,10 @@ impl RevocationList {
 
     pub fn as_der(&self) -> &[u8] {
         &self.der
+    }
+
+    pub fn is_version_1(&self) -> bool {
+        CrlEnvelope::read(&self.der).is_some_and(|frame| frame.version_1_entries.is_some())
     }
 
     pub fn issuer(&self) -> IssuerId {
@@ -151,10 +152,9 @@ impl RevocationList {
 
 /// The fields of a CRL other than its entries.
 struct CrlEnvelope<'a> {
-    signed: &'a [u8],
-    /// The content of `signatureAlgorithm`.
-    algorithm: &'a [u8],
-    signature: &'a [u8],
+    signed: Signed<'a>,
+    /// The content of `revokedCertificates`, if the CRL is of version 1.
+    version_1_entries: Option<&'a [u8]>,
     issuer: &'a [u8],
     this_update: i64,
     next_update: i64,
@@ -164,22 +164,20 @@ struct CrlEnvelope<'a> {
 
 impl<'a> CrlEnvelope<'a> {
     fn read(der: &'a [u8]) -> Option<CrlEnvelope<'a>> {
-        let mut rest = der;
-        let mut list = element(&mut rest, Tag::Sequence)?.1;
-        if !rest.is_empty() {
-            return None;
-        }
-        let (signed, mut inside) = element(&mut list, Tag::Sequence)?;
-        let algorithm = element(&mut list, Tag::Sequence)?.1;
-        let signature = element(&mut list, Tag::BitString)?.1.strip_prefix(&[0])?;
-        element(&mut inside, Tag::Integer)?;
+        let signed = Signed::read(der)?;
+        let mut inside = signed.data.1;
+        let is_version_1 = element(&mut inside, Tag::Integer).is_none();
         element(&mut inside, Tag::Sequence)?;
         let issuer = element(&mut inside, Tag::Sequence)?.0;
         let (this_update, next_update) = (time(&mut inside)?, time(&mut inside)?);
+        let entries = element(&mut inside, Tag::Sequence).unwrap_or_default().1;
+        if is_version_1 && !inside.is_empty() {
+            return None;
+        }
+        let version_1_entries = is_version_1.then_some(entries);
         let mut frame = CrlEnvelope {
             signed,
-            algorithm,
-            signature,
+            version_1_entries,
             issuer,
             this_update,
             next_update,
@@ -218,15 +216,6 @@ impl<'a> CrlEnvelope<'a> {
     }
 }
 
-/// Consumes the next DER element, which must have `tag`. Returns its full encoding and its content.
-fn element<'a>(rest: &mut &'a [u8], tag: Tag) -> Option<(&'a [u8], &'a [u8])> {
-    let all: &'a [u8] = rest;
-    let (after, any) = Any::from_der(all).ok()?;
-    let whole = all.get(..all.len() - after.len())?;
-    *rest = after;
-    (any.class() == Class::Universal && any.tag() == tag).then_some((whole, any.data))
-}
-
 fn time<'a>(rest: &mut &'a [u8]) -> Option<i64> {
     let all: &'a [u8] = rest;
     let (after, time) = ASN1Time::from_der(all).ok()?;
@@ -252,12 +241,20 @@ pub(super) fn trimmed(mut number: &[u8]) -> &[u8] {
     number
 }
 
-fn has_signed(ca: &Certificate, algorithm: &[u8], signed: &[u8], signature: &[u8]) -> bool {
-    let spki = SubjectPublicKeyInfoDer::from(ca.spki.as_slice());
-    let Ok(key) = RawPublicKeyEntity::try_from(&spki) else { return false };
-    let mut fitting =
-        webpki::ALL_VERIFICATION_ALGS.iter().filter(|it| it.signature_alg_id().as_ref() == algorithm);
-    fitting.any(|&it| key.verify_signature(it, signed, signature).is_ok())
+/// Returns the serial numbers of a version 1 CRL, which `webpki` does not read. Its entries have no extensions.
+fn version_1_serials(mut entries: &[u8]) -> Option<Vec<Box<[u8]>>> {
+    let mut serials = Vec::new();
+    while !entries.is_empty() {
+        let mut entry = element(&mut entries, Tag::Sequence)?.1;
+        serials.push(trimmed(element(&mut entry, Tag::Integer)?.1).into());
+        time(&mut entry).filter(|_| entry.is_empty())?;
+    }
+    Some(serials)
+}
+
+fn version_2_serials(der: &[u8]) -> Option<Vec<Box<[u8]>>> {
+    let list = BorrowedCertRevocationList::from_der(der).ok()?;
+    (&list).into_iter().map(|entry| Some(trimmed(entry.ok()?.serial_number).into())).collect()
 }
 
 /// Splits PEM input into CRLs, or treats the input as one DER CRL.

@@ -1,5 +1,6 @@
 //! Trusted CAs and certification path validation.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
@@ -9,7 +10,12 @@ use webpki::{
 };
 
 use super::revocation::RevocationStatus;
-use super::{AlternativeName, Certificate, IssuerId, Malformed, Revocations};
+use super::{AlternativeName, Certificate, Constraints, IssuerId, Malformed, PathProfile, Revocations};
+use crate::hash::sha256;
+use crate::signature::Scheme;
+
+/// The most distribution points of one certificate that are tried.
+const CRL_URLS_MAX: usize = 4;
 
 #[derive(Clone, Debug, Default)]
 pub struct TrustStore {
@@ -18,6 +24,30 @@ pub struct TrustStore {
     anchors: Vec<TrustAnchor<'static>>,
     revocations: Revocations,
     policy: RevocationPolicy,
+    rules: Option<PeerRules>,
+}
+
+/// Additional rules for a peer's certificate. With them, a path carries a [`PathProfile`].
+#[derive(Clone, Debug, Default)]
+pub struct PeerRules {
+    /// All CAs of the configuration, whether this store trusts them or not. They complete a path: as intermediates that
+    /// the peer did not send, and from a trusted intermediate up to its root.
+    pub known_cas: Arc<Vec<Certificate>>,
+    /// If not empty, the only acceptable end-entity certificates.
+    pub pinned: Vec<Certificate>,
+    /// Whether a pinned certificate also needs a path to a trusted CA.
+    pub pinned_needs_ca: bool,
+    pub constraints: Constraints,
+}
+
+/// The distribution points of a certificate on a valid path, for which no current CRL is known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingCrl {
+    /// Alternative sources of the same CRL.
+    pub urls: Vec<String>,
+    pub issuer: Certificate,
+    /// The configured CA at which the path ends.
+    pub anchor: IssuerId,
 }
 
 /// Policy for a certificate that no current CRL covers. A certificate listed on a CRL is always rejected.
@@ -38,6 +68,8 @@ pub struct CertificationPath {
     pub links: Vec<PathLink>,
     /// The earliest expiry among its certificates, in Unix seconds.
     pub until: i64,
+    /// `None` if the path was validated without [`PeerRules`].
+    pub profile: Option<Box<PathProfile>>,
 }
 
 /// One certificate of a path, identified as on a CRL.
@@ -64,6 +96,14 @@ pub enum ChainError {
     Constraints,
     /// A signature on the path is invalid or uses an unsupported algorithm.
     Signature,
+    /// The certificate is not one of the pinned ones.
+    NotPinned,
+    /// A key on the path is smaller than required, or of another family.
+    WeakKey,
+    /// A signature on the path or in AUTH uses a scheme that the constraints exclude.
+    Scheme,
+    /// The path was validated before constraints or pins applied, and has no profile to check them against.
+    NoProfile,
 }
 
 impl TrustStore {
@@ -75,6 +115,19 @@ impl TrustStore {
     #[must_use]
     pub fn with_policy(self, policy: RevocationPolicy) -> TrustStore {
         TrustStore { policy, ..self }
+    }
+
+    #[must_use]
+    pub fn with_rules(self, rules: PeerRules) -> TrustStore {
+        TrustStore { rules: Some(rules), ..self }
+    }
+
+    pub fn pinned(&self) -> &[Certificate] {
+        self.rules.as_ref().map_or(&[], |rules| &rules.pinned)
+    }
+
+    fn known_cas(&self) -> &[Certificate] {
+        self.rules.as_ref().map_or(&[], |rules| &rules.known_cas)
     }
 
     /// Adds all CA certificates in a PEM file and returns them.
@@ -104,35 +157,46 @@ impl TrustStore {
         purposes: &[&[usize]],
         now: u64,
     ) -> Result<CertificationPath, ChainError> {
-        let ders: Vec<CertificateDer<'_>> =
-            chain.iter().map(|certificate| CertificateDer::from(certificate.as_der())).collect();
-        let (first, others) = ders.split_first().ok_or(ChainError::Malformed)?;
-        let certificate = EndEntityCert::try_from(first).map_err(|error| chain_error(&error))?;
-        if !chain[0].can_sign {
-            return Err(ChainError::Purpose);
+        let own = chain.first().ok_or(ChainError::Malformed)?;
+        if !self.pinned().is_empty() && !self.pinned().contains(own) {
+            return Err(ChainError::NotPinned);
         }
-        // Checked during path building, because another path may pass where this one fails.
-        let check_path = |path: &VerifiedPath<'_>| {
-            let steps = self.steps(chain, path)?;
-            check_upn_constraints(&chain[0], &steps)?;
-            self.check_revocation(&steps, now)
+        let steps = match self.build(chain, purposes, now) {
+            Err(ChainError::Revoked) => return Err(ChainError::Revoked),
+            // `webpki` rejects a self-signed certificate that claims to be a CA before it looks for an issuer.
+            Err(why) if self.trusts_pins() && (why == ChainError::UnknownIssuer || own.is_self_issued()) => {
+                let is_current = (own.valid.0..=own.valid.1).contains(&seconds(now));
+                is_current.then(Vec::new).ok_or(ChainError::Validity)?
+            }
+            steps => steps?,
         };
-        let path = certificate.verify_for_usage(
-            webpki::ALL_VERIFICATION_ALGS,
-            &self.anchors,
-            others,
-            UnixTime::since_unix_epoch(Duration::from_secs(now)),
-            Purposes(purposes),
-            None,
-            Some(&check_path),
-        );
-        let steps = path.and_then(|path| self.steps(chain, &path)).map_err(|error| chain_error(&error))?;
         let link = |step: &Step<'_>| PathLink {
             issuer: IssuerId::of(step.issuer),
             serial: step.certificate.serial.clone(),
         };
-        let until = steps.iter().map(|step| step.certificate.valid.1).min().unwrap_or_default();
-        Ok(CertificationPath { links: steps.iter().map(link).collect(), until })
+        let path = CertificationPath {
+            links: steps.iter().map(link).collect(),
+            until: steps
+                .iter()
+                .filter(|step| !step.is_trusted)
+                .map(|step| step.certificate.valid.1)
+                .min()
+                .unwrap_or(own.valid.1),
+            profile: self.rules.as_ref().map(|_| Box::new(profile(own, &steps))),
+        };
+        self.check_rules(&path).map(|()| path)
+    }
+
+    /// Adds the scheme with which the peer signed AUTH to a path from `verify`, and checks it.
+    pub fn verify_scheme(
+        &self,
+        mut path: CertificationPath,
+        scheme: Scheme,
+    ) -> Result<CertificationPath, ChainError> {
+        if let Some(profile) = &mut path.profile {
+            profile.authentication = Some(scheme.into());
+        }
+        self.check_rules(&path).map(|()| path)
     }
 
     /// Checks that a previously validated path is still valid.
@@ -143,35 +207,116 @@ impl TrustStore {
         if path.until < seconds(now) {
             return Err(ChainError::Validity);
         }
+        self.check_rules(path)?;
         let trusted = |link: &PathLink| self.certificates.iter().any(|it| IssuerId::of(it) == link.issuer);
-        path.links.last().is_some_and(trusted).then_some(()).ok_or(ChainError::UnknownIssuer)
+        let is_trusted = match path.profile {
+            // Such a path may continue above the trusted CA.
+            Some(_) => self.trusts_pins() || path.links.iter().any(trusted),
+            None => path.links.last().is_some_and(trusted),
+        };
+        is_trusted.then_some(()).ok_or(ChainError::UnknownIssuer)
+    }
+
+    /// Returns the CRLs to fetch before `verify` can know whether `chain` is revoked. Returns none unless the chain is
+    /// otherwise valid, so that only a trusted CA can name a URL.
+    pub fn missing_crls(&self, chain: &[Certificate], purposes: &[&[usize]], now: u64) -> Vec<MissingCrl> {
+        if chain.iter().chain(self.known_cas()).all(|it| it.http_crl_urls().next().is_none()) {
+            return Vec::new();
+        }
+        let steps = self.build(chain, purposes, now).unwrap_or_default();
+        let missing = |Step { certificate, issuer, .. }: &Step<'_>| {
+            let status = self.revocations.status(IssuerId::of(issuer), certificate, seconds(now));
+            let urls: Vec<String> = certificate.http_crl_urls().take(CRL_URLS_MAX).cloned().collect();
+            if status == RevocationStatus::Good || urls.is_empty() {
+                return None;
+            }
+            Some(MissingCrl { urls, issuer: (*issuer).clone(), anchor: IssuerId::of(steps.last()?.issuer) })
+        };
+        steps.iter().filter_map(missing).collect()
+    }
+
+    /// Returns whether a pinned certificate is trusted without a CA.
+    fn trusts_pins(&self) -> bool {
+        self.rules.as_ref().is_some_and(|rules| !rules.pinned.is_empty() && !rules.pinned_needs_ca)
+    }
+
+    fn check_rules(&self, path: &CertificationPath) -> Result<(), ChainError> {
+        let rules = self.rules.as_ref().filter(|it| !it.pinned.is_empty() || !it.constraints.is_empty());
+        let Some(PeerRules { pinned, constraints, .. }) = rules else { return Ok(()) };
+        let profile = path.profile.as_ref().ok_or(ChainError::NoProfile)?;
+        if !pinned.is_empty() && pinned.iter().all(|it| sha256(&[it.as_der()]) != profile.fingerprint) {
+            return Err(ChainError::NotPinned);
+        }
+        constraints.check(profile)
+    }
+
+    /// Finds a valid path on which no certificate is revoked.
+    fn build<'a>(
+        &'a self,
+        chain: &'a [Certificate],
+        purposes: &[&[usize]],
+        now: u64,
+    ) -> Result<Vec<Step<'a>>, ChainError> {
+        let own = chain.first().ok_or(ChainError::Malformed)?;
+        let known = self.known_cas().iter().filter(|ca| !ca.is_self_issued() && !chain.contains(ca));
+        let all: Vec<&Certificate> = chain.iter().chain(known).collect();
+        let ders: Vec<CertificateDer<'_>> = all.iter().map(|it| CertificateDer::from(it.as_der())).collect();
+        let certificate = EndEntityCert::try_from(&ders[0]).map_err(|error| chain_error(&error))?;
+        if !own.can_sign {
+            return Err(ChainError::Purpose);
+        }
+        // Checked during path building, because another path may pass where this one fails.
+        let check_path = |path: &VerifiedPath<'_>| {
+            let steps = self.steps(&all, path)?;
+            check_upn_constraints(own, &steps)?;
+            self.check_revocation(&steps, now)
+        };
+        let path = certificate.verify_for_usage(
+            webpki::ALL_VERIFICATION_ALGS,
+            &self.anchors,
+            &ders[1..],
+            UnixTime::since_unix_epoch(Duration::from_secs(now)),
+            Purposes(purposes),
+            None,
+            Some(&check_path),
+        );
+        path.and_then(|path| self.steps(&all, &path)).map_err(|error| chain_error(&error))
     }
 
     fn steps<'a>(
         &'a self,
-        chain: &'a [Certificate],
+        chain: &[&'a Certificate],
         path: &VerifiedPath<'_>,
     ) -> Result<Vec<Step<'a>>, Error> {
         let intermediates = path
             .intermediate_certificates()
-            .map(|it| chain.iter().find(|certificate| certificate.as_der() == &*it.der()));
+            .map(|it| chain.iter().copied().find(|certificate| certificate.as_der() == &*it.der()));
         let anchor = self.anchors.iter().position(|anchor| anchor == path.anchor());
-        let all = std::iter::once(chain.first())
+        let all = std::iter::once(chain.first().copied())
             .chain(intermediates)
             .chain([anchor.map(|at| &self.certificates[at])]);
-        let all: Vec<&Certificate> = all.collect::<Option<_>>().ok_or(Error::UnknownIssuer)?;
-        Ok(all.windows(2).map(|pair| Step { certificate: pair[0], issuer: pair[1] }).collect())
+        let mut all: Vec<&Certificate> = all.collect::<Option<_>>().ok_or(Error::UnknownIssuer)?;
+        let anchor = all.len() - 1;
+        while let Some(top) = all.last().copied().filter(|top| !top.is_self_issued())
+            && let Some(next) = self.known_cas().iter().find(|ca| !all.contains(ca) && top.is_issued_by(ca))
+        {
+            all.push(next);
+        }
+        let step = |at: usize| Step { certificate: all[at], issuer: all[at + 1], is_trusted: at >= anchor };
+        Ok((0..all.len() - 1).map(step).collect())
     }
 
     fn check_revocation(&self, steps: &[Step<'_>], now: u64) -> Result<(), Error> {
-        for Step { certificate, issuer } in steps {
+        for Step { certificate, issuer, is_trusted } in steps {
             match self.revocations.status(IssuerId::of(issuer), certificate, seconds(now)) {
                 RevocationStatus::Good => {}
                 RevocationStatus::Revoked => return Err(Error::CertRevoked),
                 RevocationStatus::Unknown { expected } => match self.policy {
-                    RevocationPolicy::Strict => return Err(Error::UnknownRevocationStatus),
-                    RevocationPolicy::IfUri if expected => return Err(Error::UnknownRevocationStatus),
-                    RevocationPolicy::IfUri | RevocationPolicy::Relaxed => {}
+                    RevocationPolicy::Strict if !is_trusted => return Err(Error::UnknownRevocationStatus),
+                    RevocationPolicy::Strict | RevocationPolicy::IfUri if expected => {
+                        return Err(Error::UnknownRevocationStatus);
+                    }
+                    _ => {}
                 },
             }
         }
@@ -183,6 +328,18 @@ impl TrustStore {
 struct Step<'a> {
     certificate: &'a Certificate,
     issuer: &'a Certificate,
+    /// Whether `certificate` is a trusted CA itself, or above one.
+    is_trusted: bool,
+}
+
+/// Summarizes the path that starts at `own`. `steps` is empty for a pinned certificate without a CA.
+fn profile(own: &Certificate, steps: &[Step<'_>]) -> PathProfile {
+    PathProfile {
+        fingerprint: sha256(&[own.as_der()]),
+        keys: steps.iter().map(|step| step.issuer).chain([own]).map(Certificate::key_strength).collect(),
+        signatures: steps.iter().map(|step| step.certificate.signature_strength()).collect(),
+        authentication: None,
+    }
 }
 
 /// Prevents a UPN from bypassing email name constraints: pontoon treats a UPN as an email address, `webpki` does not.
@@ -244,6 +401,13 @@ impl ChainError {
             ChainError::Purpose => "a certificate for another purpose",
             ChainError::Constraints => "a certificate that violates its CA's constraints",
             ChainError::Signature => "a certificate with an invalid or unsupported signature",
+            ChainError::NotPinned => "a certificate that remote.cert does not list",
+            ChainError::WeakKey => "a key in the certificate chain that remote.signatures does not allow",
+            ChainError::Scheme => "a signature scheme that remote.signatures does not allow",
+            ChainError::NoProfile => "a certificate that was accepted before cluster version 2",
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

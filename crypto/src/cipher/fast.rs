@@ -4,7 +4,8 @@
 //! The aws-lc contexts zeroize their keys when freed.
 
 use aws_lc_rs::cipher::{
-    AES_128, AES_256, DecryptingKey, DecryptionContext, EncryptingKey, EncryptionContext, UnboundCipherKey,
+    AES_128, AES_192, AES_256, DecryptingKey, DecryptionContext, EncryptingKey, EncryptionContext,
+    UnboundCipherKey,
 };
 use aws_lc_rs::iv::FixedLength;
 use aws_lc_rs::{aead, hmac};
@@ -21,9 +22,10 @@ impl Aead {
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Aead {
         let algorithm = match cipher {
             Cipher::AesGcm128 => &aead::AES_128_GCM,
+            Cipher::AesGcm192 => &aead::AES_192_GCM,
             Cipher::AesGcm256 => &aead::AES_256_GCM,
             Cipher::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
-            Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
+            Cipher::AesCbc128 | Cipher::AesCbc192 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
         };
         Aead(aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, key).expect(KEY_CHECKED)))
     }
@@ -98,7 +100,11 @@ impl CbcDecrypt {
 }
 
 fn unbound(key: &[u8]) -> UnboundCipherKey {
-    let algorithm = if key.len() == 16 { &AES_128 } else { &AES_256 };
+    let algorithm = match key.len() {
+        16 => &AES_128,
+        24 => &AES_192,
+        _ => &AES_256,
+    };
     UnboundCipherKey::new(algorithm, key).expect(KEY_CHECKED)
 }
 

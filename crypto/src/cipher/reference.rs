@@ -1,9 +1,10 @@
 //! The reference backend: the portable RustCrypto crates. Used for IKE Encrypted payloads, where speed does not matter,
 //! and to cross-check `fast` in tests.
 
-use aes::{Aes128, Aes256};
+use aes::{Aes128, Aes192, Aes256};
+use aes_gcm::aead::consts::U12;
 use aes_gcm::aead::{AeadInOut, KeyInit};
-use aes_gcm::{Aes128Gcm, Aes256Gcm};
+use aes_gcm::{Aes128Gcm, Aes256Gcm, AesGcm};
 use cbc::cipher::{BlockModeDecrypt, BlockModeEncrypt, InnerIvInit};
 use chacha20poly1305::ChaCha20Poly1305;
 use sha1::Sha1;
@@ -24,6 +25,7 @@ pub(super) struct Aead {
 
 enum Expanded {
     Aes128(Aes128Gcm),
+    Aes192(AesGcm<Aes192, U12>),
     Aes256(Aes256Gcm),
     ChaCha20(ChaCha20Poly1305),
 }
@@ -37,11 +39,12 @@ impl Aead {
         let key = self.key.as_bytes();
         match self.cipher {
             Cipher::AesGcm128 => Expanded::Aes128(Aes128Gcm::new_from_slice(key).expect(KEY_CHECKED)),
+            Cipher::AesGcm192 => Expanded::Aes192(AesGcm::new_from_slice(key).expect(KEY_CHECKED)),
             Cipher::AesGcm256 => Expanded::Aes256(Aes256Gcm::new_from_slice(key).expect(KEY_CHECKED)),
             Cipher::ChaCha20Poly1305 => {
                 Expanded::ChaCha20(ChaCha20Poly1305::new_from_slice(key).expect(KEY_CHECKED))
             }
-            Cipher::AesCbc128 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
+            Cipher::AesCbc128 | Cipher::AesCbc192 | Cipher::AesCbc256 => unreachable!("CBC is not an AEAD"),
         }
     }
 
@@ -49,6 +52,7 @@ impl Aead {
         let nonce = &nonce.into();
         match self.expand() {
             Expanded::Aes128(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
+            Expanded::Aes192(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
             Expanded::Aes256(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
             Expanded::ChaCha20(aead) => aead.encrypt_inout_detached(nonce, aad, in_out.into()),
         }
@@ -66,6 +70,7 @@ impl Aead {
         let (nonce, tag) = (&nonce.into(), &(*tag).into());
         match self.expand() {
             Expanded::Aes128(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
+            Expanded::Aes192(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
             Expanded::Aes256(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
             Expanded::ChaCha20(aead) => aead.decrypt_inout_detached(nonce, aad, in_out.into(), tag),
         }
@@ -75,6 +80,7 @@ impl Aead {
 
 pub(super) enum CbcEncrypt {
     Aes128(Aes128),
+    Aes192(Aes192),
     Aes256(Aes256),
 }
 
@@ -82,6 +88,7 @@ impl CbcEncrypt {
     pub(super) fn new(key: &[u8]) -> CbcEncrypt {
         match key.len() {
             16 => CbcEncrypt::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
+            24 => CbcEncrypt::Aes192(Aes192::new_from_slice(key).expect(KEY_CHECKED)),
             _ => CbcEncrypt::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
@@ -90,6 +97,9 @@ impl CbcEncrypt {
         let iv = &iv.into();
         match self {
             CbcEncrypt::Aes128(aes) => {
+                cbc::Encryptor::inner_iv_init(aes.clone(), iv).encrypt_blocks(blocks(in_out));
+            }
+            CbcEncrypt::Aes192(aes) => {
                 cbc::Encryptor::inner_iv_init(aes.clone(), iv).encrypt_blocks(blocks(in_out));
             }
             CbcEncrypt::Aes256(aes) => {
@@ -101,6 +111,7 @@ impl CbcEncrypt {
 
 pub(super) enum CbcDecrypt {
     Aes128(Aes128),
+    Aes192(Aes192),
     Aes256(Aes256),
 }
 
@@ -108,6 +119,7 @@ impl CbcDecrypt {
     pub(super) fn new(key: &[u8]) -> CbcDecrypt {
         match key.len() {
             16 => CbcDecrypt::Aes128(Aes128::new_from_slice(key).expect(KEY_CHECKED)),
+            24 => CbcDecrypt::Aes192(Aes192::new_from_slice(key).expect(KEY_CHECKED)),
             _ => CbcDecrypt::Aes256(Aes256::new_from_slice(key).expect(KEY_CHECKED)),
         }
     }
@@ -116,6 +128,9 @@ impl CbcDecrypt {
         let iv = &iv.into();
         match self {
             CbcDecrypt::Aes128(aes) => {
+                cbc::Decryptor::inner_iv_init(aes.clone(), iv).decrypt_blocks(blocks(in_out));
+            }
+            CbcDecrypt::Aes192(aes) => {
                 cbc::Decryptor::inner_iv_init(aes.clone(), iv).decrypt_blocks(blocks(in_out));
             }
             CbcDecrypt::Aes256(aes) => {

@@ -39,10 +39,10 @@ fn wycheproof_aead() {
         for (group, case) in wycheproof(file) {
             let cipher = match (file, group["keySize"].as_u64().unwrap()) {
                 ("aes_gcm_test.json", 128) => Cipher::AesGcm128,
+                ("aes_gcm_test.json", 192) => Cipher::AesGcm192,
                 ("aes_gcm_test.json", 256) => Cipher::AesGcm256,
                 ("chacha20_poly1305_test.json", 256) => Cipher::ChaCha20Poly1305,
-                // AES-192 is not offered.
-                _ => continue,
+                other => panic!("{other:?}"),
             };
             // Neither ESP nor IKEv2 has nonces of other lengths.
             if group["ivSize"] != 96 {
@@ -308,6 +308,11 @@ fn valid_protections_have_expected_lengths() {
         ("aes256-sha384", 32, 48, 16, 24, 16),
         ("aes256-sha512", 32, 64, 16, 32, 16),
         ("aes256-sha1", 32, 20, 16, 12, 16),
+        ("aes192gcm16", 28, 0, 8, 16, 4),
+        ("aes192-sha256", 24, 32, 16, 16, 16),
+        ("aes192-sha384", 24, 48, 16, 24, 16),
+        ("aes192-sha512", 24, 64, 16, 32, 16),
+        ("aes192-sha1", 24, 20, 16, 12, 16),
     ]
     .map(|(name, encr, integ, iv, icv, align)| (name.to_string(), encr, integ, iv, icv, align));
     assert_eq!(table, expected);

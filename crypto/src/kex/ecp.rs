@@ -1,6 +1,6 @@
 //! ECP groups over aws-lc (RFC 5903): the KE payload is x | y, the shared secret is x.
 
-use aws_lc_rs::agreement::{self, ECDH_P256, ECDH_P384, UnparsedPublicKey};
+use aws_lc_rs::agreement::{self, ECDH_P256, ECDH_P384, ECDH_P521, UnparsedPublicKey};
 use aws_lc_rs::encoding::{AsBigEndian, EcPrivateKeyBin};
 
 use super::Group;
@@ -17,6 +17,7 @@ impl EcpKey {
         let algorithm = match group {
             Group::Ecp256 => &ECDH_P256,
             Group::Ecp384 => &ECDH_P384,
+            Group::Ecp521 => &ECDH_P521,
             _ => unreachable!("not an ECP group"),
         };
         agreement::PrivateKey::from_private_key(algorithm, scalar).ok().map(EcpKey)
@@ -33,7 +34,7 @@ impl EcpKey {
     }
 
     /// Returns `None` unless x | y is a point on the curve (RFC 6989, 2.3). Only uncompressed points are accepted, and
-    /// both curves have cofactor 1, so there are no points of small order to check for.
+    /// all curves have cofactor 1, so there are no points of small order to check for.
     //= IK-26
     pub(super) fn agree(&self, peer: &[u8]) -> Option<Secret> {
         let mut point = Vec::with_capacity(1 + peer.len());

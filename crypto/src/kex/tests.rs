@@ -285,7 +285,7 @@ fn wycheproof_ecdh() {
 //= test IK-26
 #[test]
 fn points_off_the_curve_are_refused() {
-    for group in [Group::Ecp256, Group::Ecp384] {
+    for group in [Group::Ecp256, Group::Ecp384, Group::Ecp521] {
         let key = PrivateKey::generate(group, &mut SeededRng::new(1));
         let peer = PrivateKey::generate(group, &mut SeededRng::new(2)).public();
         for at in [0, peer.len() / 2 - 1, peer.len() / 2, peer.len() - 1] {

@@ -17,6 +17,7 @@ const MGF1: Oid<'static> = oid!(1.2.840.113549.1.1.8);
 const EC: Oid<'static> = oid!(1.2.840.10045.2.1);
 const P256: Oid<'static> = oid!(1.2.840.10045.3.1.7);
 const P384: Oid<'static> = oid!(1.3.132.0.34);
+const P521: Oid<'static> = oid!(1.3.132.0.35);
 const ED25519: Oid<'static> = oid!(1.3.101.112);
 
 static HASHES: [(Hash, Oid<'static>, u32); 3] = [
@@ -92,7 +93,7 @@ pub(super) fn key_kind(identifier: &AlgorithmIdentifier<'_>) -> Option<KeyType> 
         return Some(KeyType::Ed25519);
     }
     let curve = (*algorithm == EC).then(|| identifier.parameters()?.as_oid().ok())??;
-    [(P256, KeyType::P256), (P384, KeyType::P384)]
+    [(P256, KeyType::P256), (P384, KeyType::P384), (P521, KeyType::P521)]
         .into_iter()
         .find(|(oid, _)| *oid == curve)
         .map(|(_, kind)| kind)

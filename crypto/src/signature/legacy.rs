@@ -60,6 +60,12 @@ impl Sha1Key {
     }
 }
 
+/// Returns the size of the modulus in an `RSAPublicKey`.
+pub(super) fn modulus_bits(public: &[u8]) -> Option<u16> {
+    let modulus = without_sign(parts(parts(public).next()?).next()?);
+    u16::try_from(8 * modulus.len() - modulus.first()?.leading_zeros() as usize).ok()
+}
+
 /// The contents of the elements of a DER sequence.
 fn parts(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {

@@ -4,7 +4,7 @@ use super::*;
 use crate::certificate::Certificate;
 use crate::certificate::tests::ca::{Ca, Key};
 
-const ALL: [Scheme; 13] = [
+const ALL: [Scheme; 14] = [
     Scheme::RsaPkcs1(Hash::Sha256),
     Scheme::RsaPkcs1(Hash::Sha384),
     Scheme::RsaPkcs1(Hash::Sha512),
@@ -17,6 +17,7 @@ const ALL: [Scheme; 13] = [
     Scheme::Ecdsa(Hash::Sha512),
     Scheme::EcdsaFixed(Hash::Sha256),
     Scheme::EcdsaFixed(Hash::Sha384),
+    Scheme::EcdsaFixed(Hash::Sha512),
     Scheme::Ed25519,
 ];
 
@@ -27,7 +28,7 @@ fn keys() -> Vec<(SigningKey, VerifyingKey)> {
         let certificate = &Certificate::from_pem(issued.certificate.as_bytes()).unwrap()[0];
         (SigningKey::from_pem(issued.key.as_bytes()).unwrap(), certificate.key.clone().unwrap())
     };
-    [Key::Rsa, Key::P256, Key::P384, Key::Ed25519].map(pair).into()
+    [Key::Rsa, Key::P256, Key::P384, Key::P521, Key::Ed25519].map(pair).into()
 }
 
 #[test]

@@ -157,7 +157,7 @@ impl SigningKey for OwnKey {
     fn algorithm(&self) -> SignatureAlgorithm {
         match self.credential.key.kind() {
             KeyType::Rsa => SignatureAlgorithm::RSA,
-            KeyType::P256 | KeyType::P384 => SignatureAlgorithm::ECDSA,
+            KeyType::P256 | KeyType::P384 | KeyType::P521 => SignatureAlgorithm::ECDSA,
             KeyType::Ed25519 => SignatureAlgorithm::ED25519,
         }
     }
@@ -207,7 +207,8 @@ fn scheme(scheme: Scheme) -> Option<SignatureScheme> {
         Scheme::RsaPss(Hash::Sha512) => SignatureScheme::RSA_PSS_SHA512,
         Scheme::Ecdsa(Hash::Sha256) => SignatureScheme::ECDSA_NISTP256_SHA256,
         Scheme::Ecdsa(Hash::Sha384) => SignatureScheme::ECDSA_NISTP384_SHA384,
+        Scheme::Ecdsa(Hash::Sha512) => SignatureScheme::ECDSA_NISTP521_SHA512,
         Scheme::Ed25519 => SignatureScheme::ED25519,
-        Scheme::RsaPkcs1Sha1 | Scheme::Ecdsa(Hash::Sha512) | Scheme::EcdsaFixed(_) => return None,
+        Scheme::RsaPkcs1Sha1 | Scheme::EcdsaFixed(_) => return None,
     })
 }

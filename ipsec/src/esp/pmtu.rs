@@ -248,7 +248,7 @@ mod tests {
     fn overhead_matches_rfcs_for_every_combination() {
         // From the RFCs: IV and alignment of the cipher (4106, 7634, 3602), ICV of the cipher or of 4868 and 2404.
         let parts = |protection: Protection| match protection.cipher() {
-            Cipher::AesCbc128 | Cipher::AesCbc256 => match protection.integ() {
+            Cipher::AesCbc128 | Cipher::AesCbc192 | Cipher::AesCbc256 => match protection.integ() {
                 Some(Integ::HmacSha256_128) => (16, 16, 16),
                 Some(Integ::HmacSha384_192) => (16, 16, 24),
                 Some(Integ::HmacSha1_96) => (16, 16, 12),
@@ -256,7 +256,7 @@ mod tests {
             },
             _ => (8, 4, 16),
         };
-        assert_eq!(Protection::all().count(), 11);
+        assert_eq!(Protection::all().count(), 16);
         for protection in Protection::all() {
             let (iv, align, icv) = parts(protection);
             for (ipv6, ip) in [(false, 20), (true, 40)] {

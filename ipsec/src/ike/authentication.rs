@@ -12,11 +12,12 @@ use crypto::Secret;
 use crypto::certificate::{Certificate, CertificationPath, Credential, TrustStore};
 use crypto::hash::ct_eq;
 use crypto::prf::Prf;
+use crypto::signature::KeyType;
 
 use crate::datagram::Datagram;
 use crate::limits;
 use crate::policy::selection::{Claimed, Claims};
-use crate::policy::{Auth, Connection, Gateway, Identity, SecretKind};
+use crate::policy::{Auth, Connection, Dialect, Gateway, Identity, SecretKind};
 use crate::record::{IkeKeys, UsedSecret};
 use crate::wire::{self, AuthMethod, Cert, CertEncoding, HashId, Id, Notify, NotifyType, Payload, Payloads};
 
@@ -28,7 +29,7 @@ use super::{Context, keys, ppk};
 
 /// Accepted extended key usages: any, IKE, TLS client, TLS server, and the obsolete ones for IKE (RFC 4945, 5.1.3.12).
 /// Gateways of other vendors initiate with their server certificate.
-const PURPOSES: &[&[usize]] = &[
+pub(super) const PURPOSES: &[&[usize]] = &[
     &[2, 5, 29, 37, 0],
     &[1, 3, 6, 1, 5, 5, 7, 3, 17],
     &[1, 3, 6, 1, 5, 5, 7, 3, 2],
@@ -247,15 +248,27 @@ fn verify_signature(
     auth: &wire::Auth,
     ctx: &Context<'_>,
 ) -> Result<CertificationPath, &'static str> {
-    let chain = chain(payloads)?;
+    let (mut chain, octets) = (chain(payloads)?, input.signed_octets(id));
+    let (scheme, signature) = auth.signature().ok_or("unsupported signature scheme")?;
+    if chain.is_empty() {
+        // A peer need not send a certificate that is pinned.
+        let has_signed =
+            |it: &&Certificate| it.key.as_ref().is_some_and(|key| key.verify(scheme, &octets, signature));
+        chain.extend(
+            authorities.pinned().iter().filter(|it| peer_id.is_named_by(it)).find(has_signed).cloned(),
+        );
+    }
     let own = chain.first().ok_or("no certificate")?;
     let path = validate_chain(authorities, &chain, ctx)?;
     if !peer_id.is_named_by(own) {
         return Err("the certificate does not match the identity");
     }
-    let key = own.key.as_ref().ok_or("unsupported certificate key type")?;
-    let (scheme, signature) = auth.signature().ok_or("unsupported signature scheme")?;
-    key.verify(scheme, &input.signed_octets(id), signature).then_some(path).ok_or("invalid signature")
+    let key =
+        own.key.as_ref().filter(|key| key.kind() != KeyType::P521 || ctx.gateway.dialect >= Dialect::V2);
+    if !key.ok_or("unsupported certificate key type")?.verify(scheme, &octets, signature) {
+        return Err("invalid signature");
+    }
+    authorities.verify_scheme(path, scheme).map_err(|distrust| distrust.text())
 }
 
 /// Checks that a certified identity whose text matches `remote.id` also has the type of `remote.id`.
@@ -277,7 +290,7 @@ pub(super) fn validate_chain(
 /// Parses the certificates of a message: the sender's own first, then possible intermediates. Malformed intermediates
 /// are skipped, because many peers send unrequested roots.
 //= IK-44
-fn chain(payloads: &Payloads) -> Result<Vec<Certificate>, &'static str> {
+pub(super) fn chain(payloads: &Payloads) -> Result<Vec<Certificate>, &'static str> {
     let sent = payloads.certs().filter(|cert| cert.encoding == CertEncoding::X509_SIGNATURE);
     let mut chain = Vec::new();
     for cert in sent.take(limits::CERTIFICATES_MAX) {

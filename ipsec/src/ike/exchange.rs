@@ -205,16 +205,32 @@ impl Endpoint {
         datagram: &Datagram,
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
-        let outstanding = record.outstanding.as_ref().filter(|it| it.message_id == header.message_id);
-        let outstanding = outstanding.ok_or(DropReason::Unsolicited)?;
+        answered_request(record, header)?;
         let Some(Decrypted { payloads, .. }) = self.open(record, header, datagram, ctx)? else {
             return Ok(Action::Wait);
         };
-        let malformed = payloads.is_err();
+        if let (Phase::Connecting, Ok(payloads)) = (record.phase, &payloads)
+            && let Some(held) = self.await_signer_crls(payloads.id_r(), (header, datagram, payloads), ctx)
+        {
+            return Ok(held);
+        }
+        self.decide_response(record, header, payloads.as_ref().ok(), ctx)
+    }
+
+    /// Concludes the outstanding request with a decrypted response. `payloads` is `None` if it is malformed.
+    pub(super) fn decide_response(
+        &mut self,
+        record: &Arc<IkeRecord>,
+        header: &Header,
+        payloads: Option<&Payloads>,
+        ctx: &mut Context<'_>,
+    ) -> Result<Action, DropReason> {
+        let outstanding = answered_request(record, header)?;
+        let malformed = payloads.is_none();
         let conclusion = match payloads {
-            Ok(payloads) => self.conclude(record, outstanding, &payloads, ctx),
+            Some(payloads) => self.conclude(record, outstanding, payloads, ctx),
             //= IK-88
-            Err(_) => Conclusion::protocol_violation(),
+            None => Conclusion::protocol_violation(),
         };
         let result = if conclusion.refused { ExchangeResult::PeerRefused } else { ExchangeResult::Done };
         let mut events = vec![exchange_event(header, result)];
@@ -349,4 +365,9 @@ fn exchange_event(header: &Header, result: ExchangeResult) -> Event {
 //= IK-75
 pub(super) fn ours_survives(our_lower: &[u8], their_lower: &[u8]) -> bool {
     our_lower > their_lower
+}
+
+/// Returns the outstanding request to which `header` responds.
+fn answered_request<'r>(record: &'r IkeRecord, header: &Header) -> Result<&'r Outstanding, DropReason> {
+    record.outstanding.as_ref().filter(|it| it.message_id == header.message_id).ok_or(DropReason::Unsolicited)
 }

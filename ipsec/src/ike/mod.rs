@@ -29,6 +29,7 @@ pub mod keys;
 
 mod authentication;
 mod create_child;
+mod crl_wait;
 mod eap;
 mod event;
 mod exchange;
@@ -56,6 +57,7 @@ mod timeout;
 mod timer;
 mod unadmitted;
 
+pub use crl_wait::CrlWait;
 pub use eap::radius::{RadiusQuery, RadiusQueryError, Ticket};
 pub use event::{ChildName, DropReason, Event, ExchangeResult, IkeName, RekeyFailure};
 pub use initiator::StartTrigger;
@@ -74,6 +76,7 @@ use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
 use crate::{limits, wire};
 
+use crl_wait::CrlWaits;
 use fragments::Fragments;
 use initiator::Starts;
 use keepalive::Keepalives;
@@ -160,6 +163,8 @@ pub enum Action {
     Keepalive(Vec<Path>),
     /// A query for a RADIUS server. The caller must report every outcome to `Endpoint::radius_response`.
     QueryRadius(Box<RadiusQuery>),
+    /// A message that waits for CRLs. The caller must pass it to `Endpoint::crls_settled`, whether they arrive or not.
+    AwaitCrls(Box<CrlWait>),
 }
 
 /// A change, and the replies that may be sent once it is committed.
@@ -202,6 +207,7 @@ pub struct Endpoint {
     starts: Starts,
     sas: SaTable,
     fragments: Fragments,
+    crl_waits: CrlWaits,
     unadmitted: Unadmitted,
     recovery: Recovery,
     keepalives: Keepalives,
@@ -219,6 +225,7 @@ impl Endpoint {
             starts: Starts::default(),
             sas: SaTable::default(),
             fragments: Fragments::default(),
+            crl_waits: CrlWaits::default(),
             unadmitted: Unadmitted::default(),
             recovery: Recovery::default(),
             keepalives: Keepalives::default(),

@@ -3,6 +3,7 @@
 //! Our order of preference applies. The response reuses the peer's transforms, so that their attributes are returned
 //! unchanged (RFC 7296, 2.7 and 3.3.6).
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -127,6 +128,7 @@ const PFS_GROUPS: [Group; Group::ALL.len()] = [
     Group::Curve25519,
     Group::Ecp256,
     Group::Ecp384,
+    Group::Ecp521,
     Group::Modp2048,
     Group::Modp3072,
     Group::Modp4096,
@@ -137,9 +139,11 @@ const PFS_GROUPS: [Group; Group::ALL.len()] = [
 ];
 
 /// Returns true if `group` is the suite's group or, if the suite has none, does not turn it into a legacy suite.
+/// ECP-521 must be named in the suite: a node of cluster version 1 cannot read a record that has it.
 pub(super) fn accepts_group(suite: &EspProposal, group: Group) -> bool {
     match suite.group {
         Some(own) => own == group,
+        None if group == Group::Ecp521 => false,
         None => suite.is_legacy() || !EspProposal { group: Some(group), ..*suite }.is_legacy(),
     }
 }
@@ -219,8 +223,9 @@ pub(super) enum ChildMismatch {
     Proposal,
 }
 
-/// Selects the first configured child whose selectors and proposals match the offer. `with_group` means that the
-/// exchange may carry a key exchange (CREATE_CHILD_SA). Dynamic selectors stand for `service` and `peer`.
+/// Selects the first configured child whose selectors and proposals match the offer; with `Matching::Best`, the closest.
+/// `with_group` means that the exchange may carry a key exchange (CREATE_CHILD_SA). Dynamic selectors stand for
+/// `service` and `peer`.
 pub(super) fn child<'a>(
     connection: &'a Connection,
     offer: &Sa,
@@ -230,7 +235,14 @@ pub(super) fn child<'a>(
     with_group: bool,
 ) -> Result<ChildChoice<'a>, ChildMismatch> {
     let mut selectors_matched = false;
-    for policy in &connection.children {
+    let mut policies: Vec<&Child> = connection.children.iter().collect();
+    if connection.criteria.matching == Matching::Best {
+        policies.sort_by_cached_key(|policy| {
+            let (local, remote) = (policy.local_selectors(&[service]), policy.remote_selectors(peer));
+            Reverse(closeness(ts_ours, &local) + closeness(ts_peer, &remote))
+        });
+    }
+    for policy in policies {
         let (local, remote) = (policy.local_selectors(&[service]), policy.remote_selectors(peer));
         let (local_ts, remote_ts) = (narrow(ts_ours, &local), narrow(ts_peer, &remote));
         if local_ts.is_empty() || remote_ts.is_empty() {
@@ -242,6 +254,16 @@ pub(super) fn child<'a>(
         }
     }
     Err(if selectors_matched { ChildMismatch::Proposal } else { ChildMismatch::TrafficSelectors })
+}
+
+/// Rates how closely configured selectors fit the requested ones, with strongSwan's weights: an equal selector counts five
+/// times as much as an overlap, and an earlier request counts more than a later one.
+fn closeness(requested: &Ts, allowed: &[Selector]) -> usize {
+    let points = |requested: &Selector| -> usize {
+        let overlapping = allowed.iter().filter(|allowed| allowed.intersect(requested).is_some());
+        overlapping.map(|allowed| if allowed == requested { 5 } else { 1 }).sum()
+    };
+    requested.selectors.iter().rev().zip(1usize..).map(|(selector, weight)| weight * points(selector)).sum()
 }
 
 /// Selects the suite for an ESP offer in our order of preference. Legacy suites come last.
@@ -371,7 +393,10 @@ impl<'a> Selection<'a> {
         for kind in (1..=AdditionalKe::MAX).map(TransformType::of_additional) {
             let with = |transform: &Transform| match transform.is_none() {
                 true => Some(chosen),
-                false => chosen.with(kind.additional()?, transform.as_additional()?),
+                false => chosen.with(
+                    kind.additional()?,
+                    transform.as_additional().filter(|it| accepts_group(suite, *it))?,
+                ),
             };
             let acceptable =
                 |additional| suite.is_legacy() || !EspProposal { additional, ..*suite }.is_legacy();

@@ -1,14 +1,21 @@
 //! Protobuf conversion of a peer's certification path, which is stored so that later CRLs can be checked against it.
 
-use crypto::certificate::{CertificationPath, IssuerId, PathLink};
+use crypto::certificate::{CertificationPath, Family, IssuerId, PathLink, PathProfile, Strength};
 
 use super::codec::{DecodeError, pb};
+
+/// In the order of their stored numbers.
+const FAMILIES: [Family; 5] = [Family::Other, Family::Rsa, Family::RsaPss, Family::Ecdsa, Family::EdDsa];
 
 impl From<&CertificationPath> for pb::CertificationPath {
     fn from(path: &CertificationPath) -> Self {
         let link =
             |link: &PathLink| pb::PathLink { issuer: link.issuer.0.to_vec(), serial: link.serial.clone() };
-        pb::CertificationPath { links: path.links.iter().map(link).collect(), until: path.until }
+        pb::CertificationPath {
+            links: path.links.iter().map(link).collect(),
+            until: path.until,
+            profile: path.profile.as_deref().map(encode_profile),
+        }
     }
 }
 
@@ -20,15 +27,54 @@ impl TryFrom<pb::CertificationPath> for CertificationPath {
             Ok(PathLink { issuer: IssuerId(issuer), serial: link.serial })
         };
         let links = path.links.into_iter().map(link).collect::<Result<_, DecodeError>>()?;
-        Ok(CertificationPath { links, until: path.until })
+        let profile = path.profile.map(decode_profile).transpose()?.map(Box::new);
+        Ok(CertificationPath { links, until: path.until, profile })
     }
+}
+
+fn encode_profile(profile: &PathProfile) -> pb::PathProfile {
+    let strength = |it: &Strength| pb::Strength {
+        family: FAMILIES.iter().take_while(|family| **family != it.family).count() as u32,
+        bits: it.bits.into(),
+    };
+    pb::PathProfile {
+        fingerprint: profile.fingerprint.to_vec(),
+        keys: profile.keys.iter().map(strength).collect(),
+        signatures: profile.signatures.iter().map(strength).collect(),
+        authentication: profile.authentication.as_ref().map(strength),
+    }
+}
+
+fn decode_profile(profile: pb::PathProfile) -> Result<PathProfile, DecodeError> {
+    let strength = |it: pb::Strength| {
+        let known = FAMILIES.get(it.family as usize).zip(u16::try_from(it.bits).ok());
+        known
+            .map(|(&family, bits)| Strength { family, bits })
+            .ok_or(DecodeError("a key or signature strength"))
+    };
+    Ok(PathProfile {
+        fingerprint: profile.fingerprint.try_into().map_err(|_| DecodeError("certificate fingerprint"))?,
+        keys: profile.keys.into_iter().map(strength).collect::<Result<_, _>>()?,
+        signatures: profile.signatures.into_iter().map(strength).collect::<Result<_, _>>()?,
+        authentication: profile.authentication.map(strength).transpose()?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::golden;
     use crate::record::{Change, CloseReason, Guard, IkeRecord, Phase, Step, samples};
     use crate::types::{Epoch, Incarnation, Millis, Revision, Segment};
+
+    #[test]
+    fn profile_round_trips() {
+        let keys: Vec<Strength> = FAMILIES.map(|family| Strength { family, bits: 3_072 }).into();
+        let (signatures, authentication) = (keys[1..].to_vec(), Some(Strength::ED25519));
+        let profile = PathProfile { fingerprint: [7; 32], keys, signatures, authentication };
+        let path = CertificationPath { profile: Some(Box::new(profile)), ..samples::certified() };
+        assert_eq!(CertificationPath::try_from(pb::CertificationPath::from(&path)), Ok(path));
+    }
 
     #[test]
     fn golden_certified() {

@@ -77,6 +77,8 @@ numbered!(cipher_number, cipher_of, Cipher {
     3 = Cipher::ChaCha20Poly1305,
     4 = Cipher::AesCbc128,
     5 = Cipher::AesCbc256,
+    6 = Cipher::AesGcm192,
+    7 = Cipher::AesCbc192,
 });
 numbered!(integ_number, integ_of, Integ {
     1 = Integ::HmacSha256_128,
@@ -97,6 +99,7 @@ numbered!(group_number, group_of, Group {
     16 = Group::Modp4096,
     19 = Group::Ecp256,
     20 = Group::Ecp384,
+    21 = Group::Ecp521,
     31 = Group::Curve25519,
     35 = Group::MlKem512,
     36 = Group::MlKem768,

@@ -55,7 +55,11 @@ pub fn record(segment: u8) -> IkeRecord {
 pub fn certified() -> CertificationPath {
     let link =
         |issuer: u8, serial: &[u8]| PathLink { issuer: IssuerId([issuer; 32]), serial: serial.to_vec() };
-    CertificationPath { links: vec![link(1, &[7, 0]), link(2, &[9; 20])], until: 1_800_000_000 }
+    CertificationPath {
+        links: vec![link(1, &[7, 0]), link(2, &[9; 20])],
+        until: 1_800_000_000,
+        profile: None,
+    }
 }
 
 /// A RADIUS session.

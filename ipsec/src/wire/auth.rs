@@ -21,10 +21,11 @@ pub struct Auth {
 }
 
 /// The signature schemes that have their own authentication method (RFC 7296, 3.8; RFC 4754).
-const LEGACY_METHODS: [(AuthMethod, Scheme); 3] = [
+const LEGACY_METHODS: [(AuthMethod, Scheme); 4] = [
     (AuthMethod::RSA_SIGNATURE, Scheme::RsaPkcs1Sha1),
     (AuthMethod::ECDSA_256, Scheme::EcdsaFixed(Hash::Sha256)),
     (AuthMethod::ECDSA_384, Scheme::EcdsaFixed(Hash::Sha384)),
+    (AuthMethod::ECDSA_521, Scheme::EcdsaFixed(Hash::Sha512)),
 ];
 
 impl Auth {

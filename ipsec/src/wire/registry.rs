@@ -426,9 +426,11 @@ impl EncrId {
     pub fn of(cipher: Cipher) -> (EncrId, Option<u16>) {
         match cipher {
             Cipher::AesGcm128 => (EncrId::AES_GCM_16, Some(128)),
+            Cipher::AesGcm192 => (EncrId::AES_GCM_16, Some(192)),
             Cipher::AesGcm256 => (EncrId::AES_GCM_16, Some(256)),
             Cipher::ChaCha20Poly1305 => (EncrId::CHACHA20_POLY1305, None),
             Cipher::AesCbc128 => (EncrId::AES_CBC, Some(128)),
+            Cipher::AesCbc192 => (EncrId::AES_CBC, Some(192)),
             Cipher::AesCbc256 => (EncrId::AES_CBC, Some(256)),
         }
     }
@@ -439,9 +441,11 @@ impl EncrId {
     pub fn cipher(self, key_length: Option<u16>) -> Option<Cipher> {
         match (self, key_length) {
             (EncrId::AES_GCM_16, Some(128)) => Some(Cipher::AesGcm128),
+            (EncrId::AES_GCM_16, Some(192)) => Some(Cipher::AesGcm192),
             (EncrId::AES_GCM_16, Some(256)) => Some(Cipher::AesGcm256),
             (EncrId::CHACHA20_POLY1305, None) => Some(Cipher::ChaCha20Poly1305),
             (EncrId::AES_CBC, Some(128)) => Some(Cipher::AesCbc128),
+            (EncrId::AES_CBC, Some(192)) => Some(Cipher::AesCbc192),
             (EncrId::AES_CBC, Some(256)) => Some(Cipher::AesCbc256),
             _ => None,
         }
@@ -500,6 +504,7 @@ impl GroupId {
             Group::Modp4096 => GroupId::MODP_4096,
             Group::Ecp256 => GroupId::ECP_256,
             Group::Ecp384 => GroupId::ECP_384,
+            Group::Ecp521 => GroupId::ECP_521,
             Group::Curve25519 => GroupId::CURVE25519,
             Group::MlKem512 => GroupId::ML_KEM_512,
             Group::MlKem768 => GroupId::ML_KEM_768,
@@ -517,6 +522,7 @@ impl GroupId {
             GroupId::MODP_4096 => Some(Group::Modp4096),
             GroupId::ECP_256 => Some(Group::Ecp256),
             GroupId::ECP_384 => Some(Group::Ecp384),
+            GroupId::ECP_521 => Some(Group::Ecp521),
             GroupId::CURVE25519 => Some(Group::Curve25519),
             GroupId::ML_KEM_512 => Some(Group::MlKem512),
             GroupId::ML_KEM_768 => Some(Group::MlKem768),
@@ -545,7 +551,7 @@ mod tests {
         for (id, length, cipher) in [
             (EncrId::AES_GCM_16, Some(256), Some(Cipher::AesGcm256)),
             (EncrId::AES_GCM_16, None, None),
-            (EncrId::AES_GCM_16, Some(192), None),
+            (EncrId::AES_GCM_16, Some(160), None),
             (EncrId::AES_CBC, Some(128), Some(Cipher::AesCbc128)),
             (EncrId::AES_CBC, None, None),
             (EncrId::CHACHA20_POLY1305, None, Some(Cipher::ChaCha20Poly1305)),

@@ -16,8 +16,8 @@ use crypto::rng::SeededRng;
 use ipsec::client::{self, Client};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{
-    Action, Context, CookieSecrets, Decision, DropReason, Endpoint, Event, RadiusQuery, RadiusQueryError,
-    SaCommand, Ticket, View,
+    Action, Context, CookieSecrets, CrlWait, Decision, DropReason, Endpoint, Event, RadiusQuery,
+    RadiusQueryError, SaCommand, Ticket, View,
 };
 use ipsec::policy::*;
 use ipsec::radius::AccessResponse;
@@ -45,6 +45,8 @@ pub struct Lab {
     pub held: Vec<Decision>,
     /// Unanswered RADIUS queries.
     pub radius_queries: Vec<RadiusQuery>,
+    /// Messages that wait for CRLs.
+    pub crl_waits: Vec<CrlWait>,
     pub hold: bool,
     /// Everything that the gateway has sent.
     pub sent: Vec<Datagram>,
@@ -220,6 +222,7 @@ impl Lab {
             keepalives: Vec::new(),
             held: Vec::new(),
             radius_queries: Vec::new(),
+            crl_waits: Vec::new(),
             hold: false,
             sent: Vec::new(),
             last_inbound: HashMap::new(),
@@ -283,6 +286,16 @@ impl Lab {
         self.execute(action)
     }
 
+    /// Decides the messages that wait for CRLs, and returns the datagrams that the gateway sends.
+    pub fn settle_crls(&mut self) -> Vec<Datagram> {
+        let mut sent = Vec::new();
+        for wait in std::mem::take(&mut self.crl_waits) {
+            let action = self.engine(|endpoint, ctx| endpoint.crls_settled(wait, ctx));
+            sent.extend(self.execute(action));
+        }
+        sent
+    }
+
     fn execute(&mut self, action: Action) -> Vec<Datagram> {
         match action {
             Action::Drop(reason) => {
@@ -292,6 +305,10 @@ impl Lab {
             Action::Wait => Vec::new(),
             Action::Keepalive(paths) => {
                 self.keepalives.extend(paths.iter().map(|path| path.peer));
+                Vec::new()
+            }
+            Action::AwaitCrls(wait) => {
+                self.crl_waits.push(*wait);
                 Vec::new()
             }
             Action::QueryRadius(query) => {

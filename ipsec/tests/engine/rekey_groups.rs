@@ -74,7 +74,7 @@ fn failures(lab: &Lab) -> Vec<(bool, RekeyFailure)> {
 //= test IK-70
 #[test]
 fn child_rekey_reaches_every_accepted_group() {
-    for group in Group::ALL.into_iter().filter(|group| *group != Group::Modp1024) {
+    for group in Group::ALL.into_iter().filter(|group| ![Group::Modp1024, Group::Ecp521].contains(group)) {
         let (mut lab, mut client) = connected(group);
         let expected = if group == Group::Curve25519 { 1 } else { 2 };
         for round in 0..3 {
@@ -120,7 +120,11 @@ fn offer_with_all_groups_needs_no_fragments_and_has_no_legacy_group() {
     let offers = |group| {
         proposals.iter().flat_map(|it| it.of(TransformType::KE)).any(|it| it.as_group() == Some(group))
     };
-    assert!(Group::ALL.into_iter().all(|group| offers(group) == (group != Group::Modp1024)));
+    assert!(
+        Group::ALL
+            .into_iter()
+            .all(|group| offers(group) != [Group::Modp1024, Group::Ecp521].contains(&group))
+    );
     assert_eq!(
         proposals[0].single(TransformType::KE).unwrap().as_group(),
         request.ke().unwrap().group.group()

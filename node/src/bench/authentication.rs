@@ -13,7 +13,8 @@ use crypto::signature::KeyType;
 use ipsec::client::{Certificates, User};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256, RsaKeySize, SanType,
+    PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, PKCS_ED25519, PKCS_RSA_SHA256,
+    RsaKeySize, SanType,
 };
 
 use super::gateway::TestClient;
@@ -115,6 +116,7 @@ pub fn key_name(kind: KeyType) -> &'static str {
         KeyType::Rsa => "rsa-2048",
         KeyType::P256 => "ecdsa-256",
         KeyType::P384 => "ecdsa-384",
+        KeyType::P521 => "ecdsa-521",
         KeyType::Ed25519 => "ed25519",
     }
 }
@@ -124,6 +126,7 @@ pub fn generate_key(kind: KeyType) -> Result<KeyPair, String> {
         KeyType::Rsa => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
         KeyType::P256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
         KeyType::P384 => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
+        KeyType::P521 => KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512),
         KeyType::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
     };
     made.map_err(describe_error)

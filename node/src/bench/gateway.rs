@@ -143,6 +143,7 @@ impl Gateway {
                 Action::Drop(reason) => {
                     return Err(format!("the gateway dropped the request: {}", reason.label()));
                 }
+                Action::AwaitCrls(_) => return Err("the benchmark has no CRL server".to_owned()),
                 Action::QueryRadius(_) => return Err("the benchmark has no RADIUS server".to_owned()),
             }
         }

@@ -9,16 +9,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::certificate::{Certificate, CrlError, IssuerId, RevocationList};
 use crypto::hash::sha256;
-use ipsec::policy::Gateway;
+use ipsec::policy::{CrlSource, Gateway};
+use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::config::crl_points::LearnedPoints;
 use crate::config::read_bounded;
+use crate::proto::DistributionPoint;
 
 /// The largest CRL that is downloaded or read from the cache.
 pub const CRL_LEN_MAX: usize = 16 << 20;
 
 /// The subdirectory of the data directory.
 const FOLDER: &str = "revocations";
+/// The extension of the file that holds the learned source of a CRL.
+const POINT_EXTENSION: &str = "point";
 
 /// The newest CRL for each URL. Clones share state.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +34,7 @@ struct Inner {
     /// `None` disables persistence.
     dir: Option<PathBuf>,
     entries: Mutex<BTreeMap<String, CachedCrl>>,
+    learned: LearnedPoints,
 }
 
 /// The newest CRL from one URL.
@@ -62,7 +68,7 @@ pub enum CrlRejection {
 
 impl CrlCache {
     pub fn open(data_dir: &Path) -> CrlCache {
-        CrlCache(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), entries: Mutex::default() }))
+        CrlCache(Arc::new(Inner { dir: Some(data_dir.join(FOLDER)), ..Inner::default() }))
     }
 
     /// Removes the CRLs in `data_dir` after this node has left its cluster.
@@ -83,9 +89,29 @@ impl CrlCache {
         self.entries().iter().map(|(url, cached)| (url.clone(), cached.clone())).collect()
     }
 
+    pub fn learned(&self) -> &LearnedPoints {
+        &self.0.learned
+    }
+
+    /// Returns the configured sources, followed by the learned ones.
+    pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
+        [gateway.crl_sources.clone(), self.0.learned.sources(gateway)].concat()
+    }
+
+    /// Loads the distribution points that earlier processes have learned, as far as they apply under `gateway`.
+    pub fn restore_points(&self, gateway: &Gateway) {
+        let files = self.stored().filter(|file| file.extension().is_some_and(|it| it == POINT_EXTENSION));
+        for bytes in files.filter_map(|file| read_bounded(&file, CRL_LEN_MAX).ok()) {
+            // A damaged file is learned again from another node or from the next peer.
+            if let Ok(point) = DistributionPoint::decode(&bytes[..]) {
+                self.0.learned.import(&point, gateway);
+            }
+        }
+    }
+
     /// Loads the cached CRLs into `gateway`, so that it need not wait for a download.
     pub fn fill(&self, gateway: &Gateway) {
-        for source in &gateway.crl_sources {
+        for source in self.sources(gateway) {
             for url in &source.urls {
                 if let Some(list) = self.verified(url, &source.certificates) {
                     gateway.revocations.put(list);
@@ -116,12 +142,17 @@ impl CrlCache {
         let outcome = self.verify_and_insert(url, bytes, cas)?;
         if outcome == StoreOutcome::New
             && let Some((file, cached)) = self.file(url).zip(self.get(url))
-            && let Err(error) = write(&file, cached.list.as_der())
+            && let Err(error) = write(&file, cached.list.as_der()).and_then(|()| self.save_point(url, &file))
         {
             // Not fatal: the other nodes also have the CRL.
             tracing::warn!(%error, file = %file.display(), "cannot save CRL to disk");
         }
         Ok(outcome)
+    }
+
+    fn save_point(&self, url: &str, crl_file: &Path) -> std::io::Result<()> {
+        let Some(point) = self.0.learned.export(url) else { return Ok(()) };
+        write(&crl_file.with_extension(POINT_EXTENSION), &point.encode_to_vec())
     }
 
     fn verify_and_insert(
@@ -162,11 +193,15 @@ impl CrlCache {
     pub fn retain(&self, urls: &BTreeSet<&str>) {
         self.entries().retain(|url, _| urls.contains(url.as_str()));
         let files: Vec<PathBuf> = urls.iter().filter_map(|url| self.file(url)).collect();
-        let entries = self.0.dir.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten();
-        for entry in entries.filter_map(Result::ok).filter(|entry| !files.contains(&entry.path())) {
-            // A leftover file only wastes space; it is never read.
-            let _ = std::fs::remove_file(entry.path());
+        for file in self.stored().filter(|file| !files.contains(&file.with_extension("crl"))) {
+            // A leftover file only wastes space.
+            let _ = std::fs::remove_file(file);
         }
+    }
+
+    fn stored(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = self.0.dir.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten();
+        entries.filter_map(|entry| Some(entry.ok()?.path()))
     }
 
     fn file(&self, url: &str) -> Option<PathBuf> {

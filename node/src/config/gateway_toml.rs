@@ -105,7 +105,8 @@ fn read(source: &GatewaySource, revision: u64, now_s: Option<i64>) -> (Gateway, 
     let table = notes.parse(&source.toml);
     let (mut file, dialect) = (Reader::root(&table, &notes), source.dialect());
     let matching = identities::matching(&mut file, dialect);
-    let mut gateway = Compiler { source, dialect, matching, notes: &notes, now_s }.gateway(file);
+    let credentials = certificates::Credentials::default();
+    let mut gateway = Compiler { source, dialect, matching, notes: &notes, now_s, credentials }.gateway(file);
     gateway.revision = revision;
     (gateway, notes.take(&source.toml))
 }
@@ -116,6 +117,7 @@ struct Compiler<'a> {
     matching: Matching,
     notes: &'a Notes,
     now_s: Option<i64>,
+    credentials: certificates::Credentials,
 }
 
 impl<'a> Compiler<'a> {
@@ -149,6 +151,7 @@ impl<'a> Compiler<'a> {
             ppks,
             users,
             radius,
+            crl_discovery: trust.crl_discovery(self.dialect),
             crl_sources: trust.crl_sources,
             revocations: trust.revocations,
             // Filled in from `node.toml`.
@@ -415,7 +418,7 @@ impl<'a> Compiler<'a> {
         &self,
         table: &mut Reader<'a, '_>,
         key: &'static str,
-        read: fn(&str) -> Result<Vec<T>, suites::InvalidValue>,
+        read: fn(&str, Dialect) -> Result<Vec<T>, suites::InvalidValue>,
         default: fn() -> Vec<T>,
         is_legacy: fn(&T) -> bool,
     ) -> Vec<T> {
@@ -426,10 +429,9 @@ impl<'a> Compiler<'a> {
                     .help("write \"modern\", or remove the key"),
             );
         }
-        let Some(lists) = table.list(key, read) else { return default() };
+        let Some(lists) = table.list(key, |text| read(text, self.dialect)) else { return default() };
         for weak in lists.iter().filter(|list| list.value.iter().any(is_legacy)) {
-            let text = "this allows SHA-1 and, for IKE, a 1024-bit group: recorded traffic may be decrypted \
-                 later";
+            let text = "this allows SHA-1 or a 1024-bit group: recorded traffic may be decrypted later";
             self.notes.add(Diagnostic::warning(Code::Weak, weak.span.clone(), text).help(
                 "use it only for clients that cannot be reconfigured; see docs/clients.md for Windows",
             ));

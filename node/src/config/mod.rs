@@ -11,13 +11,16 @@
 
 pub mod active;
 mod advertise;
+mod containers;
 pub mod crl_cache;
+pub mod crl_points;
 pub mod diagnostic;
 mod gateway_toml;
 mod limits;
 pub mod networks;
 pub mod node_toml;
 mod reader;
+pub mod signatures;
 pub(crate) mod source;
 pub mod suites;
 pub mod swanctl;

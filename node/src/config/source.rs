@@ -32,7 +32,7 @@ pub const FILE_LEN_MAX: usize = 64 << 10;
 pub const CRL_LEN_MAX: usize = 1 << 20;
 
 /// Keys whose inline string value is a secret.
-const SECRET_KEYS: [&str; 4] = ["psk", "ppk", "eap", "secret"];
+const SECRET_KEYS: [&str; 5] = ["psk", "ppk", "eap", "secret", "passphrase"];
 
 /// Sections in which referenced files and `SECRET_KEYS` values are secrets.
 const SECRET_SECTIONS: [&str; 2] = ["secrets", "radius"];
@@ -117,6 +117,9 @@ impl GatewaySource {
                 }
                 Err(diagnostic) => diagnostics.push(diagnostic.help("the path is relative to this file")),
             }
+        }
+        if self.dialect() >= Dialect::V2 {
+            diagnostics.extend(super::containers::convert(self));
         }
         let exceeded = limits::exceeded(self);
         if !exceeded.is_empty() {
@@ -315,7 +318,10 @@ fn referenced_files(text: &str) -> Vec<FileReference> {
             if !FILE_KEYS.contains(&key) {
                 return;
             }
-            let secret = SECRET_SECTIONS.contains(section) || key == "key";
+            // In a connection, only a passphrase is given as `file`.
+            let secret = SECRET_SECTIONS.contains(section)
+                || key == "key"
+                || (*section, key) == ("connections", "file");
             let len_max = if key == CRL { CRL_LEN_MAX } else { FILE_LEN_MAX };
             for (name, within) in texts_of(value.get_ref()).filter(|(name, _)| key != CRL || !is_url(name)) {
                 let span = within.unwrap_or(value.span());

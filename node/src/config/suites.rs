@@ -8,12 +8,14 @@
 use crypto::cipher::{Cipher, Integ, Protection};
 use crypto::kex::Group;
 use crypto::prf::Prf;
-use ipsec::policy::{AdditionalKe, EspProposal, IkeProposal, suites as profiles};
+use ipsec::policy::{AdditionalKe, Dialect, EspProposal, IkeProposal, suites as profiles};
 
 use super::reader::nearest;
 
 /// A parse error: (message, hint).
 pub type InvalidValue = (String, String);
+
+type Table<T> = &'static [(&'static str, T)];
 
 const CIPHERS: &[(&str, Cipher)] = &[
     ("aes256gcm16", Cipher::AesGcm256),
@@ -48,36 +50,34 @@ const GROUPS: &[(&str, Group)] = &[
 /// Methods that are valid only as additional key exchanges, in `ke1_…` to `ke7_…`.
 const ADDITIONAL_ONLY: &[(&str, Group)] =
     &[("mlkem512", Group::MlKem512), ("mlkem768", Group::MlKem768), ("mlkem1024", Group::MlKem1024)];
-/// Secure algorithms that swanctl supports but pontoon does not implement.
+/// The words that [`Dialect::V2`] adds.
+const CIPHERS_V2: &[(&str, Cipher)] = &[
+    ("aes192gcm16", Cipher::AesGcm192),
+    ("aes192gcm128", Cipher::AesGcm192),
+    ("aes192gcm", Cipher::AesGcm192),
+    ("aes192", Cipher::AesCbc192),
+    ("aes", Cipher::AesCbc128),
+];
+const INTEGS_V2: &[(&str, Integ)] = &[("sha1", Integ::HmacSha1_96), ("sha", Integ::HmacSha1_96)];
+const PRFS_V2: &[(&str, Prf)] = &[("prfsha1", Prf::HmacSha1)];
+const GROUPS_V2: &[(&str, Group)] = &[("ecp521", Group::Ecp521), ("modp1024", Group::Modp1024)];
+/// The beginnings of the words of secure algorithms that swanctl supports but pontoon does not implement.
 const UNSUPPORTED: &[&str] = &[
-    "aes192",
-    "aes192gcm16",
-    "aes192gcm128",
+    "aes128gcm",
     "aes192gcm",
-    "aes128gcm8",
-    "aes128gcm64",
-    "aes128gcm12",
-    "aes128gcm96",
-    "aes192gcm8",
-    "aes192gcm12",
-    "aes256gcm8",
-    "aes256gcm64",
-    "aes256gcm12",
-    "aes256gcm96",
-    "aes128ccm16",
-    "aes192ccm16",
-    "aes256ccm16",
+    "aes256gcm",
+    "aes128ccm",
+    "aes192ccm",
+    "aes256ccm",
     "aes128ctr",
     "aes192ctr",
     "aes256ctr",
-    "camellia128",
-    "camellia192",
-    "camellia256",
+    "camellia",
+    "serpent",
+    "twofish",
     "aesxcbc",
     "aescmac",
-    "prfaesxcbc",
-    "prfaescmac",
-    "ecp521",
+    "prfaes",
     "modp6144",
     "modp8192",
     "curve448",
@@ -86,8 +86,9 @@ const UNSUPPORTED: &[&str] = &[
     "ecp384bp",
     "ecp512bp",
     "sha256_96",
+    "sha2_256_96",
 ];
-/// Weak algorithms that Windows needs with its default settings, available only through `legacy` (IN-2).
+/// Weak algorithms that Windows needs with its default settings, in `Dialect::V1` only through `legacy` (IN-2).
 const IN_LEGACY: &[&str] = &["sha1", "sha", "prfsha1", "modp1024"];
 /// Algorithms that are too weak to use (RFC 8247, RFC 8221).
 const WEAK: &[&str] = &[
@@ -106,18 +107,27 @@ const WEAK: &[&str] = &[
     "modp2048s256",
     "ecp192",
     "ecp224",
+    "ecp224bp",
+    "blowfish192",
+    "blowfish256",
     "sha1_160",
     "md5_128",
 ];
 
+/// Checks one lower-case word of a proposal, such as `aes192` or `ke1_mlkem768`. The error says whether the algorithm
+/// is weak, not implemented or unknown.
+pub fn check_word(word: &str, dialect: Dialect) -> Result<(), InvalidValue> {
+    Algorithms::read(word, dialect).map(drop)
+}
+
 /// Parses one entry of `ike = [...]`.
-pub fn ike(text: &str) -> Result<Vec<IkeProposal>, InvalidValue> {
+pub fn ike(text: &str, dialect: Dialect) -> Result<Vec<IkeProposal>, InvalidValue> {
     match text {
         "modern" => return Ok(profiles::modern_ike()),
         "legacy" => return Ok(profiles::legacy_ike()),
         _ => {}
     }
-    let words = Algorithms::read(text)?;
+    let words = Algorithms::read(text, dialect)?;
     if words.esn.is_some() {
         return Err(("esn is not valid in an IKE proposal".to_owned(), "move it to esp = [...]".to_owned()));
     }
@@ -152,13 +162,13 @@ pub fn ike(text: &str) -> Result<Vec<IkeProposal>, InvalidValue> {
 }
 
 /// Parses one entry of `esp = [...]`.
-pub fn esp(text: &str) -> Result<Vec<EspProposal>, InvalidValue> {
+pub fn esp(text: &str, dialect: Dialect) -> Result<Vec<EspProposal>, InvalidValue> {
     match text {
         "modern" => return Ok(profiles::modern_esp()),
         "legacy" => return Ok(profiles::legacy_esp()),
         _ => {}
     }
-    let words = Algorithms::read(text)?;
+    let words = Algorithms::read(text, dialect)?;
     if !words.prfs.is_empty() {
         return Err((
             "a pseudo-random function is not valid in an ESP proposal".to_owned(),
@@ -199,18 +209,18 @@ struct Algorithms {
 }
 
 impl Algorithms {
-    fn read(text: &str) -> Result<Algorithms, InvalidValue> {
+    fn read(text: &str, dialect: Dialect) -> Result<Algorithms, InvalidValue> {
         let mut words = Algorithms { text: text.to_owned(), ..Algorithms::default() };
         for word in text.split('-') {
-            if let Some(cipher) = find(CIPHERS, word) {
+            if let Some(cipher) = find_in(dialect, (CIPHERS, CIPHERS_V2), word) {
                 words.ciphers.push(cipher);
-            } else if let Some(integ) = find(INTEGS, word) {
+            } else if let Some(integ) = find_in(dialect, (INTEGS, INTEGS_V2), word) {
                 words.integs.push(integ);
-            } else if let Some(prf) = find(PRFS, word) {
+            } else if let Some(prf) = find_in(dialect, (PRFS, PRFS_V2), word) {
                 words.prfs.push(prf);
-            } else if let Some(group) = find(GROUPS, word) {
+            } else if let Some(group) = find_in(dialect, (GROUPS, GROUPS_V2), word) {
                 words.groups.push(group);
-            } else if let Some(exchange) = parse_additional_ke(word) {
+            } else if let Some(exchange) = parse_additional_ke(word, dialect) {
                 words.additional.push(exchange);
             } else if let Some(esn) = find(&[("esn", true), ("noesn", false)], word) {
                 words.esn = match words.esn {
@@ -279,12 +289,15 @@ impl Algorithms {
 }
 
 /// Parses an additional key exchange: `ke1_mlkem768`, `ke2_ecp384`, `ke1_none`.
-fn parse_additional_ke(word: &str) -> Option<(usize, Option<Group>)> {
+fn parse_additional_ke(word: &str, dialect: Dialect) -> Option<(usize, Option<Group>)> {
     let (number, method) = word.strip_prefix("ke")?.split_once('_')?;
     let number = number.parse().ok().filter(|number| (1..=AdditionalKe::MAX).contains(number))?;
     match method {
         "none" => Some((number, None)),
-        method => Some((number, Some(find(ADDITIONAL_ONLY, method).or(find(GROUPS, method))?))),
+        method => Some((
+            number,
+            Some(find(ADDITIONAL_ONLY, method).or(find_in(dialect, (GROUPS, GROUPS_V2), method))?),
+        )),
     }
 }
 
@@ -294,7 +307,10 @@ fn unknown(word: &str) -> InvalidValue {
         return (text, format!("write  x25519-ke1_{word}"));
     }
     let strong = "strong algorithms include aes256gcm16, aes128gcm16, chacha20poly1305, aes256-sha256, prfsha256, x25519, ecp256, ecp384, modp2048";
-    if UNSUPPORTED.contains(&word) {
+    if find(CIPHERS_V2, word).is_some() || word == "ecp521" {
+        return (format!("{word} requires cluster version 2"), "run  pontoon upgrade".to_owned());
+    }
+    if UNSUPPORTED.iter().any(|start| word.starts_with(start)) {
         return (format!("{word} is not supported yet"), strong.to_owned());
     }
     if IN_LEGACY.contains(&word) {
@@ -322,6 +338,11 @@ fn prf_of(integ: Integ) -> Prf {
         Integ::HmacSha512_256 => Prf::HmacSha512,
         Integ::HmacSha1_96 => Prf::HmacSha1,
     }
+}
+
+/// Looks a word up in the first table and, from `Dialect::V2` on, in the second.
+fn find_in<T: Copy>(dialect: Dialect, (v1, v2): (Table<T>, Table<T>), word: &str) -> Option<T> {
+    find(v1, word).or_else(|| find(v2, word).filter(|_| dialect >= Dialect::V2))
 }
 
 fn find<T: Copy>(table: &[(&str, T)], word: &str) -> Option<T> {
@@ -360,10 +381,30 @@ mod tests {
                 ],
             ),
         ] {
-            let words: Vec<String> =
-                ike(text).unwrap().into_iter().map(|proposal| words::ike(&proposal.into())).collect();
+            let words: Vec<String> = ike(text, Dialect::V1)
+                .unwrap()
+                .into_iter()
+                .map(|proposal| words::ike(&proposal.into()))
+                .collect();
             assert_eq!(words, expected, "{text}");
         }
+    }
+
+    #[test]
+    fn dialect_2_adds_words() {
+        for (text, expected, is_legacy) in [
+            ("aes192gcm16-prfsha384-ecp521", "aes192gcm16-prfsha384-ecp521", false),
+            ("aes192-sha384-x25519-ke1_ecp521", "aes192-sha384-prfsha384-x25519-ke1_ecp521", false),
+            ("aes-sha-modp2048", "aes128-sha1-prfsha1-modp2048", true),
+            ("aes256-sha256-modp1024", "aes256-sha256-prfsha256-modp1024", true),
+        ] {
+            let [proposal] = ike(text, Dialect::V2).unwrap()[..] else { panic!("{text}") };
+            assert_eq!((words::ike(&proposal.into()).as_str(), proposal.is_legacy()), (expected, is_legacy));
+            assert!(ike(text, Dialect::V1).is_err(), "{text}");
+        }
+        assert!(esp("aes256-sha1", Dialect::V2).unwrap()[0].is_legacy());
+        assert_eq!(check_word("ecp521", Dialect::V2), Ok(()));
+        assert_eq!(check_word("3des", Dialect::V2).unwrap_err().0, "3des is too weak and is not supported");
     }
 
     #[test]
@@ -374,7 +415,7 @@ mod tests {
             ("aes256-sha256-modp2048-noesn", 1, Some(Group::Modp2048), Some(false)),
             ("aes128-sha256-sha512-esn-noesn", 2, None, None),
         ] {
-            let suites = esp(text).unwrap();
+            let suites = esp(text, Dialect::V1).unwrap();
             assert_eq!(suites.len(), count, "{text}");
             assert_eq!((suites[0].group, suites[0].esn), (group, esn), "{text}");
         }
@@ -395,7 +436,8 @@ mod tests {
             ("aes256-sha256-modp1024", true, "too weak to be selected individually"),
             ("aes256-sha1", false, "too weak to be selected individually"),
             ("legacy-aes256gcm16", false, "is not a known algorithm"),
-            ("aes192-sha256-modp2048", true, "not supported yet"),
+            ("aes192-sha256-modp2048", true, "requires cluster version 2"),
+            ("aes128ccm12", false, "not supported yet"),
             ("aes256gmc16-prfsha256-x25519", true, "is not a known algorithm"),
             ("", true, "is not a known algorithm"),
             ("--", false, "is not a known algorithm"),
@@ -406,9 +448,13 @@ mod tests {
             ("aes256gcm16-prfsha384-x25519-ke8_mlkem768", true, "is not a known algorithm"),
             ("aes256gcm16-prfsha384-x25519-ke1_mlkem", true, "is not a known algorithm"),
         ] {
-            let (what, _) = if in_ike { ike(text).unwrap_err() } else { esp(text).unwrap_err() };
+            let (what, _) = if in_ike {
+                ike(text, Dialect::V1).unwrap_err()
+            } else {
+                esp(text, Dialect::V1).unwrap_err()
+            };
             assert!(what.contains(expected_error), "{text}: {what}");
         }
-        assert_eq!(esp("aes256gmc16").unwrap_err().1, "did you mean aes256gcm16?");
+        assert_eq!(esp("aes256gmc16", Dialect::V1).unwrap_err().1, "did you mean aes256gcm16?");
     }
 }

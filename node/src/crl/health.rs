@@ -1,9 +1,10 @@
 //! Raises health codes when a CA's CRL is missing, expired or about to expire.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::certificate::IssuerId;
-use ipsec::policy::Gateway;
+use ipsec::policy::{CrlSource, Gateway};
 use ipsec::types::Millis;
 
 use crate::observe::{HealthCode, Observe};
@@ -15,9 +16,15 @@ pub const GRACE: Duration = Duration::from_secs(10);
 const EXPIRY_WARNING_DIVISOR: i64 = 20;
 
 /// Updates the health codes. `is_available` returns whether a URL's CRL has arrived or is still within `GRACE`.
-pub fn check(observe: &Observe, gateway: &Gateway, utc: Millis, is_available: impl Fn(&str) -> bool) {
+pub fn check(
+    observe: &Observe,
+    gateway: &Gateway,
+    sources: &[Arc<CrlSource>],
+    utc: Millis,
+    is_available: impl Fn(&str) -> bool,
+) {
     let now_s = i64::try_from(utc.0 / 1_000).unwrap_or(i64::MAX);
-    let (missing, ending) = find_problems(gateway, is_available, now_s);
+    let (missing, ending) = find_problems(gateway, sources, is_available, now_s);
     observe.check(HealthCode::RevocationsMissing, !missing.is_empty(), || missing.join("; "));
     observe.check(HealthCode::RevocationsEnding, !ending.is_empty(), || ending.join("; "));
 }
@@ -25,11 +32,12 @@ pub fn check(observe: &Observe, gateway: &Gateway, utc: Millis, is_available: im
 /// Returns the messages for missing or expired CRLs, and for those that expire soon.
 fn find_problems(
     gateway: &Gateway,
+    sources: &[Arc<CrlSource>],
     is_available: impl Fn(&str) -> bool,
     now_s: i64,
 ) -> (Vec<String>, Vec<String>) {
     let (mut missing, mut ending) = (Vec::new(), Vec::new());
-    for source in &gateway.crl_sources {
+    for source in sources {
         let name = &source.authority;
         let absent = source.urls.iter().filter(|url| !is_available(url));
         missing.extend(absent.map(|url| format!("no CRL received from {url} for {name}")));
@@ -44,6 +52,11 @@ fn find_problems(
             }
         }
     }
+    // Several sources may have the same CA.
+    for messages in [&mut missing, &mut ending] {
+        messages.sort();
+        messages.dedup();
+    }
     (missing, ending)
 }
 
@@ -55,8 +68,6 @@ pub fn format_time(seconds: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use crypto::certificate::RevocationList;
 
     use super::*;
@@ -68,7 +79,7 @@ mod tests {
         const URL: &str = "http://pki.example.org/corp.crl";
         let gateway = gateway(&root, &[URL]);
         let problems = |now_s: i64, is_available: bool| {
-            let (missing, ending) = find_problems(&gateway, |_| is_available, now_s);
+            let (missing, ending) = find_problems(&gateway, &gateway.crl_sources, |_| is_available, now_s);
             (missing.len(), ending.len())
         };
         assert_eq!(problems(1_000_000, true), (0, 0), "within the grace period");

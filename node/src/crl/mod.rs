@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   crl = "http://…" ── due ──> fetch ──┐
+//!   a peer's certificate ─────> fetch ──┤
 //!   a newer CRL on another node ────────┼─ verified ─> cache ─> in force ─> each segment rechecks its peers
 //!   the data directory, at start-up ────┘
 //! ```
@@ -12,6 +13,7 @@
 //! A CA may revoke a certificate at any time, so a CRL is refetched long before it expires, and immediately when a
 //! configuration is applied.
 
+mod demand;
 pub mod fetch;
 pub(crate) mod health;
 pub mod share;
@@ -20,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crypto::certificate::RevocationList;
-use ipsec::policy::CrlSource;
+use crypto::certificate::{IssuerId, RevocationList};
+use ipsec::policy::{CrlSource, Gateway};
 use ipsec::types::Segment;
 use raft::Cluster;
 use raft::state::NodeId;
@@ -33,6 +35,7 @@ use crate::cluster::member_watch::MemberWatch;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::time::ClusterClock;
 use crate::config::active::CurrentGateway;
+use crate::config::crl_points::Request;
 use crate::observe::{Event, Observe};
 use crate::segment::Message;
 use crate::segment::supervisor::Mailboxes;
@@ -59,7 +62,7 @@ const RANK_DELAY: Duration = Duration::from_secs(15);
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(900);
 
-/// Maximum concurrent fetches.
+/// Maximum concurrent fetches, apart from those for which an authentication waits.
 const FETCHES_MAX: usize = 4;
 
 /// Interval for rechecking peer certificates in all segments, in addition to the check after a new CRL or
@@ -101,7 +104,11 @@ struct FetchState {
     backoff: Duration,
     /// The validators of the last response from this server.
     version: Validators,
-    in_progress: bool,
+    /// Set while a fetch is in progress.
+    started_at: Option<Instant>,
+    finished_at: Option<Instant>,
+    /// Whether an authentication waits for the next fetch.
+    is_demanded: bool,
 }
 
 impl FetchState {
@@ -111,14 +118,17 @@ impl FetchState {
             next: now,
             backoff: BACKOFF_MIN,
             version: Validators::default(),
-            in_progress: false,
+            started_at: None,
+            finished_at: None,
+            is_demanded: false,
         }
     }
 
     //= RV-6
     fn is_due(&self, cached: Option<&CachedCrl>, rank: u32, now: Instant) -> bool {
         let seen = cached.and_then(|cached| Some(cached.confirmed_at? + refresh_interval(&cached.list)));
-        !self.in_progress && self.next <= now && seen.unwrap_or(self.since) + rank * RANK_DELAY <= now
+        let is_scheduled = self.next <= now && seen.unwrap_or(self.since) + rank * RANK_DELAY <= now;
+        self.started_at.is_none() && (self.is_demanded || is_scheduled)
     }
 }
 
@@ -145,6 +155,9 @@ pub struct CrlUpdater {
     fetch_order: Box<dyn Fn() -> FetchOrder + Send>,
     fetches: BTreeMap<String, FetchState>,
     tasks: JoinSet<TaskResult>,
+    /// The requests of authentications that wait for a CRL.
+    waiting: Vec<Request>,
+    limit_reported_at: Option<Instant>,
     /// The number of sync queries so far.
     sync_round: usize,
     syncing: bool,
@@ -204,6 +217,8 @@ impl CrlUpdater {
             fetch_order: Box::new(fetch_order),
             fetches: BTreeMap::new(),
             tasks: JoinSet::new(),
+            waiting: Vec::new(),
+            limit_reported_at: None,
             sync_round: 0,
             syncing: false,
             next_sync: Instant::now(),
@@ -216,13 +231,16 @@ impl CrlUpdater {
         let mut enforced = self.gateway.enforced();
         enforced.mark_changed();
         let mut ticker = tokio::time::interval(TICK);
+        let cache = self.cache().clone();
         loop {
             tokio::select! {
                 Ok(()) = enforced.changed() => self.reconfigured(),
                 _ = ticker.tick() => {}
+                requests = cache.learned().requests() => requests.into_iter().for_each(|it| self.on_request(it)),
                 Some(Ok(finished)) = self.tasks.join_next() => self.on_task_finished(finished),
             }
             self.start_due_work();
+            self.settle_requests();
         }
     }
 
@@ -230,40 +248,66 @@ impl CrlUpdater {
         self.gateway.crl_cache()
     }
 
+    fn now_s(&self) -> i64 {
+        i64::try_from(self.cluster_clock.utc().0 / 1_000).unwrap_or(i64::MAX)
+    }
+
     /// Updates the set of URLs and makes all CRLs due, since applying a configuration should refresh them.
     fn reconfigured(&mut self) {
         let gateway = self.gateway.load().clone();
+        if gateway.revision > 0 {
+            // A learned URL that has never worked, or whose CA has expired, is kept only if a peer names it again.
+            let now_s = self.now_s();
+            let is_awaited = |url: &String| self.waiting.iter().any(|it| it.missing.urls.contains(url));
+            self.cache().learned().retain(&gateway, |source| {
+                source.urls.iter().any(|url| self.cache().get(url).is_some() || is_awaited(url))
+                    && source.certificates.iter().any(|ca| ca.valid.1 >= now_s)
+            });
+        }
+        let sources = self.cache().sources(&gateway);
         let urls: BTreeSet<&str> =
-            gateway.crl_sources.iter().flat_map(|source| &source.urls).map(String::as_str).collect();
+            sources.iter().flat_map(|source| &source.urls).map(String::as_str).collect();
         // At start-up, keep the state: other nodes may know that the CRLs are fresh.
         if self.revision > 0 && self.revision != gateway.revision {
             self.cache().mark_unconfirmed();
-            self.fetches.clear();
+            self.fetches.retain(|_, state| state.started_at.is_some() && !self.waiting.is_empty());
         }
         self.revision = gateway.revision;
         self.fetches.retain(|url, _| urls.contains(url.as_str()));
         if gateway.revision > 0 {
             self.cache().retain(&urls);
         }
-        for url in urls {
-            self.fetches.entry(url.to_owned()).or_insert_with(|| FetchState::new(Instant::now()));
-        }
+        self.track(&sources);
         (self.sync_round, self.next_sync) = (0, Instant::now());
+    }
+
+    /// Adds a fetch state for each URL that has none.
+    fn track(&mut self, sources: &[Arc<CrlSource>]) {
+        for url in sources.iter().flat_map(|source| &source.urls) {
+            self.fetches.entry(url.clone()).or_insert_with(|| FetchState::new(Instant::now()));
+        }
     }
 
     fn start_due_work(&mut self) {
         let (gateway, now) = (self.gateway.load().clone(), Instant::now());
-        health::check(&self.observe, &gateway, self.cluster_clock.utc(), |url| {
+        let sources = self.cache().sources(&gateway);
+        self.track(&sources);
+        // A certificate may name mirrors, of which one is enough.
+        let has_crl = |ca| !gateway.revocations.lists_of(IssuerId::of(ca)).is_empty();
+        let learned = sources.iter().skip(gateway.crl_sources.len());
+        let covered: Vec<&String> =
+            learned.filter(|it| it.certificates.iter().any(has_crl)).flat_map(|it| &it.urls).collect();
+        health::check(&self.observe, &gateway, &sources, self.cluster_clock.utc(), |url| {
             let is_new =
                 self.fetches.get(url).is_some_and(|state| now.duration_since(state.since) < health::GRACE);
-            is_new || self.cache().get(url).is_some()
+            is_new || self.cache().get(url).is_some() || covered.iter().any(|it| *it == url)
         });
-        if self.fetches.is_empty() {
+        if self.fetches.is_empty() && gateway.crl_discovery.is_none() {
             return;
         }
         let fetch_order = (self.fetch_order)();
-        self.sync(&fetch_order, &gateway.crl_sources, now);
-        for source in &gateway.crl_sources {
+        self.sync(&fetch_order, &gateway, now);
+        for source in &sources {
             source.urls.iter().for_each(|url| self.fetch(url, source, fetch_order.rank, now));
         }
     }
@@ -271,10 +315,10 @@ impl CrlUpdater {
     /// Starts a fetch of `url` if it is due.
     fn fetch(&mut self, url: &str, source: &Arc<CrlSource>, rank: u32, now: Instant) {
         let (cached, cache) = (self.cache().get(url), self.cache().clone());
-        let in_progress = self.fetches.values().filter(|state| state.in_progress).count();
+        let in_progress = self.fetches.values().filter(|state| state.started_at.is_some()).count();
         let due = self.fetches.get_mut(url).filter(|state| state.is_due(cached.as_ref(), rank, now));
-        let Some(state) = due.filter(|_| in_progress < FETCHES_MAX) else { return };
-        state.in_progress = true;
+        let Some(state) = due.filter(|state| state.is_demanded || in_progress < FETCHES_MAX) else { return };
+        (state.started_at, state.is_demanded) = (Some(now), false);
         // A conditional request is useful only if the CRL is cached.
         let known = cached.map(|_| state.version.clone()).unwrap_or_default();
         let (url, source) = (url.to_owned(), source.clone());
@@ -284,17 +328,17 @@ impl CrlUpdater {
         });
     }
 
-    fn sync(&mut self, fetch_order: &FetchOrder, sources: &[Arc<CrlSource>], now: Instant) {
+    fn sync(&mut self, fetch_order: &FetchOrder, gateway: &Arc<Gateway>, now: Instant) {
         if fetch_order.others.is_empty() || self.syncing || now < self.next_sync {
             return;
         }
         (self.syncing, self.next_sync) = (true, now + SYNC_INTERVAL);
         let (node, from) = fetch_order.others[sync_source(self.sync_round, fetch_order.others.len())].clone();
         self.sync_round = self.sync_round.wrapping_add(1);
-        let (rpc, cache, sources) = (self.rpc.clone(), self.cache().clone(), sources.to_vec());
+        let (rpc, cache, gateway) = (self.rpc.clone(), self.cache().clone(), gateway.clone());
         self.tasks.spawn(async move {
             let sync = async move {
-                share::sync_from(&rpc, node, &cache, &sources).await.map_err(|it| it.to_string())
+                share::sync_from(&rpc, node, &cache, &gateway).await.map_err(|it| it.to_string())
             };
             let changed = catch_panic(sync).await.unwrap_or_else(|why| {
                 tracing::debug!(node = from, why, "cannot query node for its CRLs");
@@ -315,7 +359,7 @@ impl CrlUpdater {
                 let metrics = self.observe.metrics();
                 // The URL may have been removed from the configuration meanwhile.
                 let Some(state) = self.fetches.get_mut(&url) else { return };
-                state.in_progress = false;
+                (state.started_at, state.finished_at) = (None, Some(now));
                 match result {
                     Ok((outcome, version)) => {
                         (state.version, state.backoff, state.next) = (version, BACKOFF_MIN, now);
@@ -361,8 +405,8 @@ impl CrlUpdater {
     }
 
     fn ca_name(&self, url: &str) -> String {
-        let gateway = self.gateway.load();
-        let source = gateway.crl_sources.iter().find(|source| source.urls.iter().any(|it| it == url));
+        let sources = self.cache().sources(&self.gateway.load());
+        let source = sources.iter().find(|source| source.urls.iter().any(|it| it == url));
         source.map(|source| source.authority.clone()).unwrap_or_default()
     }
 }

@@ -7,10 +7,9 @@
 //! CRLs bypass the Raft log: one may be megabytes in size and change hourly, and needs no consensus. CRLs are signed
 //! and ordered by their own contents, so all nodes converge on the same one by any path.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use ipsec::policy::CrlSource;
+use ipsec::policy::Gateway;
 use raft::state::NodeId;
 use raft::transport::LinkError;
 use tokio::time::Instant;
@@ -40,6 +39,7 @@ fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
         return CrlResponse {
             crls: all.iter().map(|(url, cached)| describe(url, cached)).collect(),
             piece: Vec::new(),
+            points: all.iter().filter_map(|(url, _)| cache.learned().export(url)).collect(),
         };
     }
     let wanted = all
@@ -48,7 +48,7 @@ fn respond(cache: &CrlCache, request: &CrlRequest) -> CrlResponse {
         .map(|(_, cached)| cached.list.as_der());
     let rest = usize::try_from(request.offset).ok().and_then(|offset| wanted?.get(offset..));
     let piece = rest.map(|rest| rest[..rest.len().min(CHUNK_LEN)].to_vec()).unwrap_or_default();
-    CrlResponse { crls: Vec::new(), piece }
+    CrlResponse { piece, ..CrlResponse::default() }
 }
 
 fn describe(url: &str, cached: &CachedCrl) -> CrlInfo {
@@ -77,11 +77,12 @@ pub async fn sync_from(
     rpc: &Rpc,
     node: NodeId,
     cache: &CrlCache,
-    sources: &[Arc<CrlSource>],
+    gateway: &Gateway,
 ) -> Result<Vec<String>, LinkError> {
     let requested_at = Instant::now();
     let response: CrlResponse = rpc.call(node, Method::Crl, &CrlRequest::default(), RPC_TIMEOUT).await?;
-    let mut changed = Vec::new();
+    response.points.iter().for_each(|point| cache.learned().import(point, gateway));
+    let (sources, mut changed) = (cache.sources(gateway), Vec::new());
     for info in response.crls {
         let Some(source) = sources.iter().find(|source| source.urls.contains(&info.url)) else { continue };
         if info.is_newer_than(cache.get(&info.url).as_ref()) {
@@ -149,8 +150,8 @@ mod tests {
         let (rpc, other) = (wire.connect(NodeId(1)), wire.connect(NodeId(2)));
         register_handler(&other, remote.clone());
         let root = Ca::root("corp");
-        let sources = gateway(&root, &[URL]).crl_sources;
-        let sync = async || sync_from(&rpc, NodeId(2), &local, &sources).await;
+        let gateway = gateway(&root, &[URL]);
+        let sync = async || sync_from(&rpc, NodeId(2), &local, &gateway).await;
         assert_eq!(sync().await, Ok(vec![]), "no CRL exists yet");
 
         let serials: Vec<u64> = (1..30_000).collect();
@@ -203,7 +204,7 @@ mod tests {
             number: vec![1, 2],
             seen_ms: Some(3),
         };
-        let response = CrlResponse { crls: vec![info], piece: vec![5; 9] };
+        let response = CrlResponse { crls: vec![info], piece: vec![5; 9], points: Vec::new() };
         let old = golden::same("asks/revocations.v1.bin", &response.encode_to_vec());
         assert_eq!(CrlResponse::decode(&old[..]), Ok(response));
     }

@@ -66,7 +66,7 @@ fn fetch_is_due_by_rank_and_crl_age() {
     ] {
         let tries = FetchState::new(now);
         assert_eq!(tries.is_due(cached.as_ref(), rank, now + after_s * second), due, "{what}");
-        let in_progress = FetchState { in_progress: true, ..FetchState::new(now) };
+        let in_progress = FetchState { started_at: Some(now), ..FetchState::new(now) };
         assert!(!in_progress.is_due(cached.as_ref(), rank, now + after_s * second), "{what}");
     }
 }

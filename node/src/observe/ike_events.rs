@@ -215,6 +215,7 @@ pub mod words {
             Group::Modp4096 => "modp4096",
             Group::Ecp256 => "ecp256",
             Group::Ecp384 => "ecp384",
+            Group::Ecp521 => "ecp521",
             Group::Curve25519 => "x25519",
             Group::MlKem512 => "mlkem512",
             Group::MlKem768 => "mlkem768",

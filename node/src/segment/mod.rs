@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 use crypto::rng::OsRng;
 use ipsec::datagram::Datagram;
 use ipsec::ike::{
-    Action, Context, Decision, Endpoint, RadiusQuery, RadiusQueryError, SaCommand, StartTrigger, Ticket,
+    Action, Context, CrlWait, Decision, Endpoint, RadiusQuery, RadiusQueryError, SaCommand, StartTrigger,
+    Ticket,
 };
 use ipsec::limits;
 use ipsec::radius::AccessResponse;
@@ -135,6 +136,8 @@ enum Completion {
     Reserve,
     /// The change was not proposed: another local segment had reserved its addresses. That reservation has now ended.
     AddressConflict(Spi),
+    /// A held message whose CRLs have arrived or failed.
+    Crls(Box<CrlWait>),
     /// A RADIUS result. It is awaited with the proposals, so it is discarded when the segment changes owner.
     Radius {
         ticket: Ticket,
@@ -379,8 +382,17 @@ impl SegmentActor {
             }
             Action::Commit(decision) => self.commit(decision),
             Action::Keepalive(paths) => self.send_to_worker(vec![WorkerCommand::Keepalive(paths)]).await,
+            Action::AwaitCrls(wait) => self.await_crls(wait),
             Action::QueryRadius(query) => self.query_radius(*query),
         }
+    }
+
+    fn await_crls(&mut self, wait: Box<CrlWait>) {
+        let cache = self.context.gateway.crl_cache().clone();
+        self.commits.spawn(async move {
+            cache.learned().fetch(&wait.missing).await;
+            Completion::Crls(wait)
+        });
     }
 
     fn query_radius(&mut self, query: RadiusQuery) {
@@ -432,6 +444,10 @@ impl SegmentActor {
                 return self.reserve();
             }
             Completion::AddressConflict(spi) => return self.retry_address(spi).await,
+            Completion::Crls(wait) => {
+                let action = self.engine(|endpoint, ctx| endpoint.crls_settled(*wait, ctx));
+                return self.execute(action).await;
+            }
             Completion::Radius { ticket, result } => {
                 let action = self.engine(|endpoint, ctx| endpoint.radius_response(ticket, result, ctx));
                 return self.execute(action).await;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
-    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256,
-    RevokedCertParams, RsaKeySize, SanType, SerialNumber, date_time_ymd,
+    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512,
+    PKCS_ED25519, PKCS_RSA_SHA256, RevokedCertParams, RsaKeySize, SanType, SerialNumber, date_time_ymd,
 };
 
 /// The key types of gateways and clients.
@@ -17,6 +17,7 @@ pub enum Key {
     Rsa,
     P256,
     P384,
+    P521,
     Ed25519,
 }
 
@@ -134,6 +135,7 @@ fn generate(key: Key) -> KeyPair {
         Key::Rsa => KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048),
         Key::P256 => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
         Key::P384 => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384),
+        Key::P521 => KeyPair::generate_for(&PKCS_ECDSA_P521_SHA512),
         Key::Ed25519 => KeyPair::generate_for(&PKCS_ED25519),
     };
     made.expect("a key")

@@ -222,3 +222,15 @@ fn openssl_crls_are_parsed() {
         assert_eq!(list.contains(&[1, 0]), entries > 0, "serial number with a zero byte");
     }
 }
+
+#[test]
+fn version_1_crl_revokes() {
+    use crate::container::tests::file;
+    let mut trust_store = TrustStore::default();
+    let own = trust_store.add(&file("ca.pem")).unwrap();
+    let mut octets = file("version-1.crl");
+    let list = RevocationList::parse_all(&octets, own).unwrap().remove(0);
+    assert!(list.is_version_1() && list.len() == 1 && list.contains(&[7]));
+    *octets.last_mut().unwrap() ^= 1;
+    assert_eq!(RevocationList::parse_all(&octets, own).err(), Some(CrlError::Signature));
+}

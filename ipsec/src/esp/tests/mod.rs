@@ -196,7 +196,7 @@ proptest! {
     //= test ES-21
     #[test]
     fn only_unmodified_sealed_packets_open(
-        which in 0usize..11, esn: bool, six: bool, payload in 0usize..1_500, flip: prop::sample::Index, bit in 0u8..8,
+        which in 0..Protection::all().count(), esn: bool, six: bool, payload in 0usize..1_500, flip: prop::sample::Index, bit in 0u8..8,
     ) {
         let protection = Protection::all().nth(which).unwrap();
         let (mut us, mut peer) = pair(suite(protection, esn));

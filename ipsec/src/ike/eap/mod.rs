@@ -153,7 +153,7 @@ impl Endpoint {
                 self.forward_to_radius(header, datagram, (eap, radius_state), message, ctx)
             }
             (Stage::Tls(session), Some((EapType::TLS, content))) => {
-                self.continue_tls(header, datagram, (eap, session), (content, request_id), ctx)
+                self.continue_tls((header, datagram, payloads), (eap, session), (content, request_id), ctx)
             }
             // The peer has no certificate; another connection may accept its password.
             (Stage::Tls(session), Some((EapType::NAK, wanted)))

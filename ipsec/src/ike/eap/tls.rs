@@ -11,6 +11,8 @@
 //! half-open SA, and any node produces the same messages from it (`crypto::tls`), so the peer does not notice a
 //! takeover.
 
+use std::ops::ControlFlow;
+
 use crypto::certificate::{AlternativeName, Certificate, name_text};
 use crypto::tls::{Established, FlightOutput, Server};
 
@@ -22,6 +24,7 @@ use crate::wire::{self, EapCode, EapType, Header, Payloads};
 
 use super::radius::connections;
 use super::{Eap, Stage, User, failure, request};
+use crate::ike::crl_wait::Received;
 use crate::ike::responder::half_open::HalfOpen;
 use crate::ike::{Action, Context, DropReason, Endpoint, ExchangeResult, authentication};
 
@@ -81,8 +84,7 @@ impl Endpoint {
     //= TL-2
     pub(in crate::ike) fn continue_tls(
         &mut self,
-        header: &Header,
-        datagram: &Datagram,
+        (header, datagram, payloads): Received<'_>,
         (eap, mut session): (Eap, TlsSession),
         (content, identifier): (&[u8], u8),
         ctx: &mut Context<'_>,
@@ -131,8 +133,9 @@ impl Endpoint {
         if fragment.more {
             return self.send_tls_fragment(header, datagram, (eap, session), &Fragment::default());
         }
-        match self.process_flight(header, datagram, &eap, &mut session, ctx) {
-            Ok(connection) => {
+        match self.process_flight((header, datagram, payloads), &eap, &mut session, ctx) {
+            Ok(ControlFlow::Break(held)) => Ok(held),
+            Ok(ControlFlow::Continue(connection)) => {
                 let eap = Eap { connection: connection.unwrap_or(eap.connection), ..eap };
                 let length = u32::try_from(session.unsent.len()).ok().filter(|length| *length > 0);
                 self.send_next_tls_fragment(header, datagram, (eap, session), length)
@@ -141,17 +144,16 @@ impl Endpoint {
         }
     }
 
-    /// Processes a complete TLS flight. After the last one, returns the name of the user's connection.
+    /// Processes a complete TLS flight. After the last one, returns the name of the user's connection, unless the
+    /// message has to wait for a CRL.
     fn process_flight(
-        &self,
-        header: &Header,
-        datagram: &Datagram,
+        &mut self,
+        (header, datagram, payloads): Received<'_>,
         eap: &Eap,
         session: &mut TlsSession,
         ctx: &mut Context<'_>,
-    ) -> Result<Option<String>, &'static str> {
-        let (half_open, gateway) = (self.half_open.get(header.spi_r), ctx.gateway);
-        let half_open = half_open.ok_or("the half-open SA no longer exists")?;
+    ) -> Result<ControlFlow<Action, Option<String>>, &'static str> {
+        let gateway = ctx.gateway;
         let presented = gateway.connection(&eap.connection).ok_or("the connection was removed")?;
         let (Some(credential), Auth::Tls(authorities)) = (presented.credential(), &presented.remote_auth)
         else {
@@ -165,11 +167,16 @@ impl Endpoint {
         let heard = server.process(flight, credential, authorities);
         let FlightOutput { response, established } = heard.map_err(|failure| failure.text())?;
         session.unsent = response;
-        let Some(established) = established else { return Ok(None) };
+        let Some(established) = established else { return Ok(ControlFlow::Continue(None)) };
+        let chain = &established.chain[..established.chain.len().min(CERTIFICATES_MAX)];
+        if let Some(held) = self.await_crls(std::iter::once(chain), (header, datagram, payloads), ctx) {
+            return Ok(ControlFlow::Break(held));
+        }
+        let half_open = self.half_open.get(header.spi_r).ok_or("the half-open SA no longer exists")?;
         let (connection, user) =
             admit(half_open, datagram, presented, (eap, &session.name), established, ctx)?;
         (session.server, session.user) = (None, Some(user));
-        Ok(Some(connection.name.clone()))
+        Ok(ControlFlow::Continue(Some(connection.name.clone())))
     }
 
     /// Sends the next fragment of our flight. `length` is the total length, given with the first fragment.

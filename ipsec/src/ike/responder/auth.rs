@@ -91,7 +91,7 @@ impl Endpoint {
     }
 
     /// Dispatches a decrypted IKE_AUTH request.
-    fn decide_auth(
+    pub(in crate::ike) fn decide_auth(
         &mut self,
         header: &Header,
         datagram: &Datagram,
@@ -106,6 +106,9 @@ impl Endpoint {
             self.fail(header, datagram, answer, (None, "NAT detected although the peer sent NO_NATS_ALLOWED"))
         } else if payloads.auth().is_none() {
             self.begin_eap(header, datagram, payloads, ctx)
+        } else if let Some(held) = self.await_signer_crls(payloads.id_i(), (header, datagram, payloads), ctx)
+        {
+            Ok(held)
         } else {
             self.authenticate(header, datagram, payloads, ctx)
         }

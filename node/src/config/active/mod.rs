@@ -143,6 +143,7 @@ impl CurrentGateway {
             reasons.get_or_insert(found);
             if let Some(enforceable) = enforceable {
                 // Load the CRLs before any peer is authenticated under this revision.
+                self.0.crl_cache.restore_points(&enforceable);
                 self.0.crl_cache.fill(&enforceable);
                 enforceable.inherit_addresses(&gateway);
                 gateway = Arc::new(enforceable);

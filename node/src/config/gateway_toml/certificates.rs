@@ -3,21 +3,25 @@
 //! Errors in a file are reported at the key that references it. Validity periods depend on the date, so only `check`
 //! and `config apply` check them: nodes must derive the same policy whenever they compile it.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crypto::Secret;
 use crypto::certificate::{
-    Certificate, Credential, CredentialError, IssuerId, RevocationList, RevocationPolicy, Revocations,
-    TrustStore,
+    Certificate, Constraints, Credential, CredentialError, CrlError, IssuerId, PeerRules, RevocationList,
+    RevocationPolicy, Revocations, TrustStore,
 };
+use crypto::signature::{KeyType, PrivateKeyError};
 use ipsec::limits::CERTREQ_CAS_MAX;
-use ipsec::policy::{CrlSource, Identity};
+use ipsec::policy::{CrlDiscovery, CrlSource, Dialect, Identity};
 
 use super::Compiler;
 use crate::config::EXPIRY_WARNING_S;
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::reader::{Located, Reader, nearest};
+use crate::config::signatures;
 use crate::config::url::{HttpUrl, is_url};
 
 /// Maximum size in bytes of an encoded chain, which must fit into the fragments of one message.
@@ -28,6 +32,25 @@ pub(super) struct Trust<'a> {
     all: TrustStore,
     pub revocations: Revocations,
     pub crl_sources: Vec<Arc<CrlSource>>,
+    known_cas: Arc<Vec<Certificate>>,
+    /// The pinned certificates that name a CRL distribution point.
+    pinned: RefCell<Vec<Certificate>>,
+}
+
+/// The credentials loaded so far, by the names of certificate and key. Loading an RSA key is slow.
+pub(super) type Credentials = RefCell<BTreeMap<(String, String), Result<Arc<Credential>, CredentialError>>>;
+
+impl Trust<'_> {
+    /// Returns the certificates whose distribution points are followed. Call it after reading the connections.
+    pub fn crl_discovery(&self, dialect: Dialect) -> Option<Arc<CrlDiscovery>> {
+        (dialect >= Dialect::V2 && !self.known_cas.is_empty()).then(|| {
+            let rules = PeerRules { known_cas: self.known_cas.clone(), ..PeerRules::default() };
+            Arc::new(CrlDiscovery {
+                authorities: self.all.clone().with_rules(rules),
+                pinned: self.pinned.take(),
+            })
+        })
+    }
 }
 
 struct NamedCa<'a> {
@@ -55,7 +78,7 @@ impl<'a> Compiler<'a> {
             let pem = pem.and_then(|at| Some((self.file(&at)?, at)));
             let Some((pem, at)) = pem else { continue };
             let Ok(certificates) = all.add(pem.as_bytes()) else {
-                self.notes.error(Code::File, at.span, "the file contains no readable PEM certificates");
+                self.notes.error(Code::File, at.span, self.no_certificate());
                 continue;
             };
             if certificates.iter().any(|certificate| !certificate.is_ca) {
@@ -79,7 +102,8 @@ impl<'a> Compiler<'a> {
             );
             self.notes.error(Code::Value, file.key_span("authorities"), text);
         }
-        Trust { named, all, revocations, crl_sources }
+        let known_cas = Arc::new(all.certificates().to_vec());
+        Trust { named, all, revocations, crl_sources, known_cas, pinned: RefCell::default() }
     }
 
     /// Reads one entry of `crl`. The CRLs in a file take effect immediately; a URL is returned.
@@ -97,6 +121,9 @@ impl<'a> Compiler<'a> {
             return fetched.is_ok().then(|| at.value.clone());
         }
         match RevocationList::parse_all(self.file(at)?.as_bytes(), authorities) {
+            Ok(lists) if self.dialect < Dialect::V2 && lists.iter().any(RevocationList::is_version_1) => {
+                self.notes.error(Code::File, at.span.clone(), CrlError::Malformed.text());
+            }
             Ok(lists) => {
                 for list in lists {
                     if self.now_s.is_some_and(|now_s| list.is_expired(now_s)) {
@@ -119,15 +146,20 @@ impl<'a> Compiler<'a> {
         trust: &Trust<'a>,
     ) -> Option<Arc<TrustStore>> {
         let strictness = side.word("revocation", &STRICTNESS, &[]);
+        let rules = (self.dialect >= Dialect::V2).then(|| self.peer_rules(side, trust));
         let Some(at) = side.string("authority") else {
-            if trust.all.certificates().is_empty() {
+            if trust.all.certificates().is_empty() && !(rules.is_some() && side.has("cert")) {
                 let text = "no CA is configured to verify peer certificates";
                 self.notes.add(
                     Diagnostic::error(Code::Reference, side.key_span("auth"), text)
                         .help("add  [authorities.NAME] with file = \"ca.pem\""),
                 );
             }
-            return Some(self.with_revocation_policy(trust.all.clone(), strictness, trust.named.iter()));
+            return Some(self.with_revocation_policy(
+                (trust.all.clone(), rules),
+                strictness,
+                trust.named.iter(),
+            ));
         };
         let Some(named) = trust.named.iter().find(|named| named.name == at.value) else {
             let text = format!("[authorities.{}] is not defined", at.value);
@@ -138,21 +170,71 @@ impl<'a> Compiler<'a> {
         };
         let mut own = TrustStore::with_revocations(trust.revocations.clone());
         own.add(named.pem.as_bytes()).ok()?;
-        Some(self.with_revocation_policy(own, strictness, std::iter::once(named)))
+        Some(self.with_revocation_policy((own, rules), strictness, std::iter::once(named)))
     }
 
-    /// Applies the revocation policy. A policy that needs CRLs must have them, or it would reject or admit all peers.
+    /// Reads `cert`, the pinned certificates, and `signatures`.
+    fn peer_rules(&self, side: &mut Reader<'a, '_>, trust: &Trust<'a>) -> PeerRules {
+        for key in ["cert", "signatures"].into_iter().filter(|key| side.is_empty_list(key)) {
+            let error = Diagnostic::error(Code::Value, side.key_span(key), format!("{key} is empty"));
+            self.notes.add(error.help("list at least one entry, or remove the key"));
+        }
+        let mut pinned = Vec::new();
+        for at in side.strings("cert").unwrap_or_default() {
+            match self.file(&at).map(|pem| Certificate::from_pem(pem.as_bytes()).map(|mut all| all.remove(0)))
+            {
+                Some(Ok(certificate)) if certificate.key.is_some() => {
+                    self.check_validity(&certificate, &at, false);
+                    pinned.push(certificate);
+                }
+                Some(Ok(_)) => {
+                    self.notes.error(Code::File, at.span, PrivateKeyError::Unsupported.to_string())
+                }
+                Some(Err(_)) => self.notes.error(Code::File, at.span, self.no_certificate()),
+                None => {}
+            }
+        }
+        let with_points = pinned.iter().filter(|it| it.http_crl_urls().next().is_some());
+        trust.pinned.borrow_mut().extend(with_points.cloned());
+        let mut constraints = Constraints::default();
+        for Located { value, span } in side.list("signatures", signatures::parse).unwrap_or_default() {
+            if value.is_empty() {
+                let text = "a key type without a size or a hash restricts nothing";
+                self.notes
+                    .add(Diagnostic::warning(Code::Advice, span, text).help("as in rsa-3072 or ecdsa-256"));
+            }
+            constraints.keys.extend(value.keys);
+            constraints.signatures.extend(value.signatures);
+            constraints.authentication.extend(value.authentication);
+        }
+        if !constraints.authentication.is_empty()
+            && side.string("auth").is_some_and(|auth| auth.value != "cert")
+        {
+            self.notes.error(Code::Conflict, side.key_span("signatures"), "ike: requires auth = \"cert\"");
+        }
+        PeerRules {
+            known_cas: trust.known_cas.clone(),
+            pinned,
+            pinned_needs_ca: side.has("authority"),
+            constraints,
+        }
+    }
+
+    /// Applies the rules and the revocation policy. In `Dialect::V1`, which follows no distribution points, a policy
+    /// that needs CRLs must have them, or it would reject or admit all peers.
     fn with_revocation_policy<'t>(
         &self,
-        authorities: TrustStore,
+        (authorities, rules): (TrustStore, Option<PeerRules>),
         strictness: Option<Located<RevocationPolicy>>,
         mut from: impl Iterator<Item = &'t NamedCa<'a>>,
     ) -> Arc<TrustStore>
     where
         'a: 't,
     {
+        let authorities = rules.into_iter().fold(authorities, TrustStore::with_rules);
         let Some(Located { value: strictness, span }) = strictness else { return Arc::new(authorities) };
         let without = match strictness {
+            _ if self.dialect >= Dialect::V2 => None,
             RevocationPolicy::Strict => from.find(|named| !named.has_crl),
             RevocationPolicy::IfUri => {
                 let all: Vec<&NamedCa<'a>> = from.collect();
@@ -176,14 +258,32 @@ impl<'a> Compiler<'a> {
     ) -> Option<(Arc<Credential>, Identity)> {
         let cert = side.required("cert", "cert = \"gw.pem\"   (the gateway's certificate, then its chain)");
         let key = side.required("key", "key = \"gw.key\"");
+        // The files were decrypted when they were read (`config::containers`).
+        if self.dialect >= Dialect::V2
+            && let Some(mut passphrase) = side.table("passphrase")
+        {
+            passphrase.required("file", "passphrase = { file = \"gw.pass\" }");
+            passphrase.finish();
+        }
         let (cert, key) = (cert?, key?);
-        let (chain, private) = (self.file(&cert), self.file(&key));
-        let credential = match Credential::from_pem(chain?.as_bytes(), private?.as_bytes()) {
+        let (chain, private) = self.file(&cert).zip(self.file(&key))?;
+        let load = || match Credential::from_pem(chain.as_bytes(), private.as_bytes())? {
+            own if own.key.kind() == KeyType::P521 && self.dialect < Dialect::V2 => {
+                Err(CredentialError::Key(PrivateKeyError::Unsupported))
+            }
+            own => Ok(Arc::new(own)),
+        };
+        let names = (cert.value.clone(), key.value.clone());
+        let loaded = self.credentials.borrow_mut().entry(names).or_insert_with(load).clone();
+        let credential = match loaded {
             Ok(credential) => credential,
             Err(why) => {
                 let (at, text) = match why {
-                    CredentialError::Certificate => {
-                        (cert, "the file contains no readable PEM certificate".to_owned())
+                    CredentialError::Certificate => (cert, self.no_certificate().to_owned()),
+                    CredentialError::Key(
+                        why @ (PrivateKeyError::Encrypted | PrivateKeyError::Unsupported),
+                    ) if self.dialect < Dialect::V2 => {
+                        (key, format!("{why}; passphrases and P-521 require cluster version 2"))
                     }
                     CredentialError::Key(why) => (key, why.to_string()),
                     CredentialError::Mismatch => (key, format!("the key does not match {:?}", cert.value)),
@@ -211,7 +311,14 @@ impl<'a> Compiler<'a> {
             self.notes.add(Diagnostic::error(Code::Conflict, cert.span, text).help(help));
             return None;
         }
-        Some((Arc::new(credential), identity))
+        Some((credential, identity))
+    }
+
+    fn no_certificate(&self) -> &'static str {
+        match self.dialect {
+            Dialect::V1 => "the file contains no readable PEM certificate",
+            Dialect::V2 => "the file contains no readable certificate (PEM, DER or PKCS #12)",
+        }
     }
 
     /// Returns the contents of a referenced file.

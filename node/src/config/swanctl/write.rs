@@ -52,7 +52,7 @@ pub fn gateway(whole: &Section, base: &Path, notes: &mut Vec<Diagnostic>) -> Tra
         ["connections", "secrets", "pools", "authorities"].map(|name| whole.section(name).unwrap_or(&none));
     let mut writer = Writer {
         out: Translation::default(),
-        folders: CredentialDirs::of(base),
+        folders: CredentialDirs::of(base).with_secrets(secrets),
         notes,
         local_ids: BTreeSet::new(),
         authorities: BTreeMap::new(),
@@ -171,6 +171,7 @@ impl Writer<'_> {
             self.out.table(&["authorities", &name], &at);
             self.authorities.insert(file.clone(), name);
             self.out.text("file", &file, &at);
+            self.out.files.extend(self.folders.bundled_authority(&file).map(|pem| (file.clone(), pem)));
             let mut lists = self.folders.revocations_of(&file);
             let uris_of = uris.iter().flat_map(|uris| list(&uris.text));
             lists.extend(uris_of.map(|uri| uri.strip_prefix("file://").unwrap_or(uri).to_owned()));
@@ -313,9 +314,7 @@ impl Writer<'_> {
                     Ok(found) => {
                         self.out.text("cert", &found.certificate, &certs.span);
                         self.out.text("key", &found.key, &certs.span);
-                        if let Some(chain) = found.chain {
-                            self.out.files.insert(found.certificate, chain);
-                        }
+                        self.out.files.extend(found.files);
                         let (id, at) = id.unwrap_or((found.subject, certs.span.clone()));
                         self.own_id(&id, &at);
                     }

@@ -97,9 +97,9 @@ fn certificate_errors_are_reported_at_reference() {
     let (old, soon, early) = (dated(2020, 2025), dated(2020, 2026), dated(2027, 2030));
     let ca = root.certificate.as_str();
     for (ca, cert, key, expected) in [
-        ("", &*own.certificate, &*own.key, "5:8 file: the file contains no readable PEM certificates"),
+        ("", &*own.certificate, &*own.key, "5:8 file: the file contains no readable PEM certificate"),
         (ca, "", &own.key, "7:57 file: the file contains no readable PEM certificate"),
-        (ca, &own.certificate, "", "7:73 file: it contains no private key (PEM)"),
+        (ca, &own.certificate, "", "7:73 file: it contains no private key"),
         (ca, &own.certificate, &other.key, "7:73 file: the key does not match \"gw.pem\""),
         (
             ca,

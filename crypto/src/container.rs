@@ -1,0 +1,177 @@
+//! Reads certificates and private keys from the files in which they are distributed, and converts them to plain PEM.
+//!
+//! ```text
+//!   PEM, with the key plain, in encrypted PKCS #8, or with DEK-Info ─┐
+//!   DER: a certificate, a plain key, or encrypted PKCS #8 ───────────┼─> Contents ─> to_pem
+//!   PKCS #12 ────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! The weak ciphers of older tools are accepted: they only protect a file that the administrator already has.
+
+mod ber;
+mod pbe;
+mod pkcs12;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rustls_pki_types::PrivateKeyDer;
+use zeroize::Zeroizing;
+
+use crate::Secret;
+use crate::certificate::Certificate;
+use ber::Elements;
+use pbe::Passphrase;
+
+/// The certificates and the private key of one file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Contents {
+    /// In the order of the file. From PKCS #12, the certificate of the key comes first.
+    pub certificates: Vec<Certificate>,
+    /// The unencrypted key, in PEM.
+    pub key: Option<Secret>,
+}
+
+/// The reason why a file cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ContainerError {
+    Malformed,
+    PassphraseMissing,
+    PassphraseWrong,
+    /// Names the algorithm or feature.
+    Unsupported(String),
+}
+
+impl Contents {
+    /// Reads a file in any supported format. `passphrase` is used only if the file is encrypted.
+    pub fn open(file: &[u8], passphrase: Option<&[u8]>) -> Result<Contents, ContainerError> {
+        let given = passphrase.unwrap_or_default();
+        match if is_binary(file) { from_der(file, given) } else { from_pem(file, given) } {
+            Err(ContainerError::PassphraseWrong) if passphrase.is_none() => {
+                Err(ContainerError::PassphraseMissing)
+            }
+            Ok(Contents { certificates, key: None }) if certificates.is_empty() => {
+                Err(ContainerError::Malformed)
+            }
+            other => other,
+        }
+    }
+
+    /// Returns the certificates, followed by the key.
+    pub fn to_pem(&self) -> Secret {
+        let certificates = self.certificates.iter().map(|it| pem("CERTIFICATE", it.as_der()));
+        let sections: Vec<Secret> = certificates.chain(self.key.clone()).collect();
+        Secret::from(sections.iter().map(Secret::as_bytes).collect::<Vec<_>>().concat())
+    }
+}
+
+/// Returns whether a file is DER or PKCS #12 rather than text.
+pub fn is_binary(file: &[u8]) -> bool {
+    file.first() == Some(&0x30) && Elements(file).sequence().is_ok() && !contains(file, b"-----BEGIN ")
+}
+
+/// Returns whether a PEM file contains an encrypted key.
+pub fn has_encrypted_key(file: &[u8]) -> bool {
+    contains(file, b"BEGIN ENCRYPTED PRIVATE KEY") || contains(file, b"DEK-Info:")
+}
+
+fn contains(file: &[u8], text: &[u8]) -> bool {
+    file.windows(text.len()).any(|window| window == text)
+}
+
+fn from_der(file: &[u8], passphrase: &[u8]) -> Result<Contents, ContainerError> {
+    if let Ok(certificate) = Certificate::from_der(file) {
+        return Ok(Contents { certificates: vec![certificate], key: None });
+    }
+    let key = match Elements(file).sequence()?.integer() {
+        Ok(pkcs12::VERSION) => return pkcs12::open(file, passphrase),
+        Ok(0 | 1) => key_pem(file).ok_or(ContainerError::Malformed)?,
+        Ok(_) => return Err(ContainerError::Malformed),
+        Err(_) => decrypt_key(file, &Passphrase::new(passphrase))?,
+    };
+    Ok(Contents { certificates: Vec::new(), key: Some(key) })
+}
+
+/// Reads all certificates and the first key.
+fn from_pem(file: &[u8], passphrase: &[u8]) -> Result<Contents, ContainerError> {
+    let text = Zeroizing::new(String::from_utf8_lossy(file).into_owned());
+    let mut contents = Contents::default();
+    for section in text.split("-----BEGIN ").skip(1) {
+        let (label, rest) = section.split_once("-----").ok_or(ContainerError::Malformed)?;
+        let (body, _) = rest.split_once("-----END ").ok_or(ContainerError::Malformed)?;
+        let der = || {
+            let lines = body.lines().filter(|line| !line.contains(':'));
+            let digits = Zeroizing::new(lines.flat_map(str::split_whitespace).collect::<String>());
+            STANDARD.decode(digits.as_bytes()).map(Secret::from).map_err(|_| ContainerError::Malformed)
+        };
+        if label == "CERTIFICATE" {
+            let certificate = Certificate::from_der(der()?.as_bytes());
+            contents.certificates.push(certificate.map_err(|_| ContainerError::Malformed)?);
+        } else if label.ends_with("PRIVATE KEY") && contents.key.is_none() {
+            let der = der()?;
+            contents.key = Some(match body.lines().find_map(|line| line.strip_prefix("DEK-Info:")) {
+                Some(header) => {
+                    let plain = pbe::decrypt_traditional(header.trim(), der.as_bytes(), passphrase)?;
+                    key_pem(plain.as_bytes()).ok_or(ContainerError::PassphraseWrong)?
+                }
+                None if label.starts_with("ENCRYPTED") => {
+                    decrypt_key(der.as_bytes(), &Passphrase::new(passphrase))?
+                }
+                None => key_pem(der.as_bytes()).ok_or(ContainerError::Malformed)?,
+            });
+        }
+    }
+    Ok(contents)
+}
+
+/// Decrypts an `EncryptedPrivateKeyInfo` (RFC 5958, 3) to PEM.
+fn decrypt_key(der: &[u8], passphrase: &Passphrase<'_>) -> Result<Secret, ContainerError> {
+    let mut info = Elements(der).sequence()?;
+    let (algorithm, ciphertext) = (info.sequence()?, info.octets()?);
+    let plain = pbe::decrypt(algorithm, ciphertext.as_bytes(), passphrase)?;
+    key_pem(plain.as_bytes()).ok_or(ContainerError::PassphraseWrong)
+}
+
+/// Encodes a key in PKCS #8, PKCS #1 or SEC 1 as PEM. Returns `None` if `der` is none of them.
+fn key_pem(der: &[u8]) -> Option<Secret> {
+    let label = match PrivateKeyDer::try_from(der).ok()? {
+        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
+        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
+        _ => "PRIVATE KEY",
+    };
+    Some(pem(label, der))
+}
+
+fn pem(label: &str, der: &[u8]) -> Secret {
+    /// The bytes that make a line of 64 characters (RFC 7468, 2).
+    const LINE_LEN: usize = 48;
+    // Large enough not to be reallocated, which would leave a copy of a key behind.
+    let mut text = String::with_capacity(2 * der.len() + 128);
+    text.extend(["-----BEGIN ", label, "-----\n"]);
+    for line in der.chunks(LINE_LEN) {
+        STANDARD.encode_string(line, &mut text);
+        text.push('\n');
+    }
+    text.extend(["-----END ", label, "-----\n"]);
+    Secret::from(text.into_bytes())
+}
+
+impl fmt::Display for ContainerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ContainerError::Malformed => {
+                f.write_str("the file contains no readable certificate or key (PEM, DER or PKCS #12)")
+            }
+            ContainerError::PassphraseMissing => {
+                f.write_str("the file is encrypted, and no passphrase is given")
+            }
+            ContainerError::PassphraseWrong => f.write_str("the passphrase is wrong, or the file is damaged"),
+            ContainerError::Unsupported(what) => write!(f, "the file uses {what}, which is not supported"),
+        }
+    }
+}
+
+impl std::error::Error for ContainerError {}

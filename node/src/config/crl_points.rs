@@ -1,0 +1,132 @@
+//! The CRL distribution points that this node has learned from the certificates of peers, and the requests of segment
+//! actors that wait for their CRLs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crypto::certificate::{Certificate, IssuerId, MissingCrl, name_text};
+use ipsec::policy::{CrlSource, Gateway};
+use tokio::sync::{Notify, oneshot};
+
+use crate::proto::DistributionPoint;
+
+/// Maximum number of learned URLs.
+pub const POINTS_MAX: usize = 64;
+/// Maximum number of CAs whose certificates name one URL. There are several after a change of key.
+const ISSUERS_MAX: usize = 4;
+/// The longest time for which an authentication waits for a CRL.
+pub const WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub struct LearnedPoints {
+    points: Mutex<BTreeMap<String, Point>>,
+    requests: Mutex<Vec<Request>>,
+    requested: Notify,
+}
+
+#[derive(Debug)]
+struct Point {
+    /// Has one URL.
+    source: Arc<CrlSource>,
+    /// The configured CA that vouches for the issuers.
+    anchor: IssuerId,
+}
+
+/// A request for one CRL.
+#[derive(Debug)]
+pub struct Request {
+    pub missing: MissingCrl,
+    /// Dropped when the CRL is in force, or when there is nothing more to wait for.
+    pub settled: oneshot::Sender<()>,
+}
+
+impl LearnedPoints {
+    /// Requests these CRLs. Returns when each is in force or has failed, and after `WAIT_MAX` at the latest.
+    pub async fn fetch(&self, missing: &[MissingCrl]) {
+        let mut waits = Vec::new();
+        for missing in missing.iter().cloned() {
+            let (settled, wait) = oneshot::channel();
+            lock(&self.requests).push(Request { missing, settled });
+            waits.push(wait);
+        }
+        self.requested.notify_one();
+        let all = async {
+            for wait in waits {
+                let _ = wait.await;
+            }
+        };
+        // The revocation policy decides about a CRL that is still missing.
+        let _ = tokio::time::timeout(WAIT_MAX, all).await;
+    }
+
+    /// Waits for requests and takes them. Intended for a single waiter.
+    pub async fn requests(&self) -> Vec<Request> {
+        self.requested.notified().await;
+        std::mem::take(&mut *lock(&self.requests))
+    }
+
+    /// Records that `issuer`, which has a valid path to `anchor`, publishes its CRL at `url`. Returns false if a limit
+    /// is reached.
+    pub fn learn(&self, url: &str, issuer: &Certificate, anchor: IssuerId) -> bool {
+        let mut points = lock(&self.points);
+        let mut certificates = match points.get(url) {
+            Some(point) => point.source.certificates.clone(),
+            None if points.len() >= POINTS_MAX => return false,
+            None => Vec::new(),
+        };
+        if certificates.contains(issuer) {
+            return true;
+        }
+        if certificates.len() >= ISSUERS_MAX {
+            return false;
+        }
+        certificates.push(issuer.clone());
+        let authority = name_text(&issuer.subject).unwrap_or_default();
+        let source = Arc::new(CrlSource { authority, certificates, urls: vec![url.to_owned()] });
+        points.insert(url.to_owned(), Point { source, anchor });
+        true
+    }
+
+    /// Like `learn`, for the result of `export` on another node or in an earlier process. Ignores a point whose CA is
+    /// not in `gateway`.
+    pub fn import(&self, point: &DistributionPoint, gateway: &Gateway) {
+        let anchor = point.anchor.as_slice().try_into().ok().map(IssuerId);
+        let Some(anchor) = anchor.filter(|anchor| follows(gateway, *anchor)) else { return };
+        for issuer in point.issuers.iter().filter_map(|der| Certificate::from_der(der).ok()) {
+            self.learn(&point.url, &issuer, anchor);
+        }
+    }
+
+    pub fn export(&self, url: &str) -> Option<DistributionPoint> {
+        lock(&self.points).get(url).map(|point| DistributionPoint {
+            url: url.to_owned(),
+            issuers: point.source.certificates.iter().map(|it| it.as_der().to_vec()).collect(),
+            anchor: point.anchor.0.to_vec(),
+        })
+    }
+
+    /// Returns the learned sources that apply under `gateway`, without the URLs that it configures itself.
+    pub fn sources(&self, gateway: &Gateway) -> Vec<Arc<CrlSource>> {
+        let is_configured = |url: &String| gateway.crl_sources.iter().any(|source| source.urls.contains(url));
+        let points = lock(&self.points);
+        let applying =
+            points.iter().filter(|(url, point)| follows(gateway, point.anchor) && !is_configured(url));
+        applying.map(|(_, point)| point.source.clone()).collect()
+    }
+
+    /// Forgets the points whose CA is not in `gateway`, and those that `keep` rejects.
+    pub fn retain(&self, gateway: &Gateway, keep: impl Fn(&CrlSource) -> bool) {
+        lock(&self.points).retain(|_, point| follows(gateway, point.anchor) && keep(&point.source));
+    }
+}
+
+/// Returns whether `gateway` follows the distribution points below this CA.
+fn follows(gateway: &Gateway, anchor: IssuerId) -> bool {
+    let mut authorities = gateway.crl_discovery.iter().flat_map(|it| it.authorities.certificates());
+    authorities.any(|ca| IssuerId::of(ca) == anchor)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
