@@ -244,10 +244,16 @@ fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
 pub fn read_text(path: &Path) -> Result<String, UserError> {
     let read_error = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
     let bytes = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
-    String::from_utf8(bytes).map_err(|error| {
+    String::from_utf8(bytes).or_else(|error| {
+        // strongSwan reads bytes, so its files often have comments in another encoding.
+        let decoded = swanctl::decode(error.as_bytes());
+        if swanctl::is_swanctl(&decoded) {
+            return Ok(decoded);
+        }
+
         let line =
             error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|c| **c == b'\n').count() + 1;
-        read_error(format!("line {line} is not UTF-8"))
+        Err(read_error(format!("line {line} is not UTF-8")))
     })
 }
 

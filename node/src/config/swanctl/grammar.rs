@@ -5,17 +5,21 @@
 //!   swanctl.conf + includes ──> Text (all files concatenated) + Section (a tree with spans into that text)
 //! ```
 
+use std::collections::HashMap;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use super::inheritance;
+use super::text::{decode, secret_assignment};
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::source::{TEXT_LEN_MAX, read_bounded};
 
 /// Maximum number of directly or indirectly included files.
-const FILES_MAX: usize = 256;
-/// Maximum nesting depth of sections, and maximum number of sections that one may inherit from.
-const DEPTH_MAX: usize = 16;
-const SECTIONS_MAX: usize = 20_000;
+const INCLUDES_MAX: usize = 200_000;
+/// Maximum nesting depth of sections, of includes and of references.
+pub const DEPTH_MAX: usize = 16;
+/// Keys whose value is a secret.
+pub const SECRET_KEYS: [&str; 2] = ["secret", "pin"];
 
 /// The text of all files, concatenated in the order in which they were opened.
 #[derive(Default)]
@@ -32,7 +36,39 @@ pub struct Section {
     /// In file order. A repeated key keeps its last value.
     pub values: Vec<(String, Value)>,
     pub sections: Vec<(String, Section)>,
-    inherits_from: Vec<(String, Range<usize>)>,
+    pub(super) inherits_from: Vec<(String, Range<usize>)>,
+    value_index: Index,
+    section_index: Index,
+}
+
+/// The positions of the first entries of a list that only grows. Short lists are not indexed.
+#[derive(Clone, Default)]
+struct Index(HashMap<String, usize>);
+
+impl Index {
+    fn find<T>(&self, list: &[(String, T)], name: &str) -> Option<usize> {
+        let unindexed = || (self.0.len()..list.len()).find(|at| list[*at].0 == name);
+        self.0.get(name).copied().or_else(unindexed)
+    }
+
+    /// Returns the named entry, appending it if necessary.
+    fn entry<'l, T>(
+        &mut self,
+        list: &'l mut Vec<(String, T)>,
+        name: &str,
+        new: impl FnOnce() -> T,
+    ) -> &'l mut T {
+        const UNINDEXED_MAX: usize = 16;
+        let indexed = self.0.len();
+        if list.len() > indexed + UNINDEXED_MAX {
+            self.0.extend(list.iter().enumerate().skip(indexed).map(|(at, (name, _))| (name.clone(), at)));
+        }
+        let at = self.find(list, name).unwrap_or_else(|| {
+            list.push((name.to_owned(), new()));
+            list.len() - 1
+        });
+        &mut list[at].1
+    }
 }
 
 #[derive(Clone, Default)]
@@ -45,120 +81,65 @@ pub struct Value {
 impl Section {
     /// Returns a key's value. An empty value counts as unset, which clears an inherited value.
     pub fn value(&self, key: &str) -> Option<&Value> {
-        self.values
-            .iter()
-            .find(|(name, _)| name == key)
-            .map(|(_, value)| value)
-            .filter(|value| !value.text.is_empty())
+        let at = self.value_index.find(&self.values, key)?;
+        Some(&self.values[at].1).filter(|value| !value.text.is_empty())
     }
 
     pub fn section(&self, name: &str) -> Option<&Section> {
-        self.sections.iter().find(|(known, _)| known == name).map(|(_, section)| section)
+        self.section_index.find(&self.sections, name).map(|at| &self.sections[at].1)
     }
 
-    /// Iterates over the subsections whose name starts with `prefix`, such as `local` and `local-1`.
+    /// Iterates over the subsections whose name starts with `prefix` in any letter case, such as `local` and `Local-1`.
     pub fn suffixed<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a (String, Section)> {
-        self.sections.iter().filter(move |(name, _)| name.starts_with(prefix))
+        self.sections.iter().filter(move |(name, _)| {
+            name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+        })
     }
 
     pub fn set(&mut self, key: String, value: Value) {
-        match self.values.iter_mut().find(|(name, _)| *name == key) {
-            Some((_, old)) => *old = value,
-            None => self.values.push((key, value)),
-        }
+        *self.value_index.entry(&mut self.values, &key, Value::default) = value;
+    }
+
+    /// Sets a key unless it is present, even with an empty value.
+    pub(super) fn set_default(&mut self, key: &str, value: &Value) {
+        self.value_index.entry(&mut self.values, key, || value.clone());
     }
 
     /// Returns the named subsection, creating it if necessary.
     pub fn open(&mut self, name: &str, span: Range<usize>) -> &mut Section {
-        let at = self.sections.iter().position(|(known, _)| known == name).unwrap_or_else(|| {
-            self.sections.push((name.to_owned(), Section { span, ..Section::default() }));
-            self.sections.len() - 1
-        });
-        &mut self.sections[at].1
-    }
-
-    /// Appends the values and subsections of `other` that this section lacks.
-    fn inherit(&mut self, other: &Section) {
-        for (key, value) in &other.values {
-            if !self.values.iter().any(|(name, _)| name == key) {
-                self.values.push((key.clone(), value.clone()));
-            }
-        }
-        for (name, section) in &other.sections {
-            let span = section.span.clone();
-            let mine = self.open(name, span);
-            mine.inherit(section);
-            mine.inherits_from.extend(section.inherits_from.iter().cloned());
-        }
-    }
-}
-
-/// Resolves section inheritance.
-struct InheritanceResolver<'a> {
-    root: &'a Section,
-    diagnostics: &'a mut Vec<Diagnostic>,
-    /// Remaining budget of sections. A few lines of input could otherwise expand to millions.
-    left: usize,
-}
-
-impl InheritanceResolver<'_> {
-    fn resolved(&mut self, section: &Section, depth: usize) -> Section {
-        if depth == DEPTH_MAX {
-            self.left = 0;
-        }
-        let mut whole = section.clone();
-        let mut next = 0;
-        // Inherited sections may inherit in turn, so the list grows during the loop.
-        while let Some((path, span)) = whole.inherits_from.get(next).cloned() {
-            next += 1;
-            let found = path.split('.').try_fold(self.root, |section, name| section.section(name));
-            match found {
-                Some(_) if next > DEPTH_MAX || self.left == 0 => {
-                    let text =
-                        format!("too many sections are inherited here; does {path} inherit from itself?");
-                    self.diagnostics.push(Diagnostic::error(Code::Reference, span, text));
-                    break;
-                }
-                Some(other) => {
-                    whole.inherit(other);
-                    whole.inherits_from.extend(other.inherits_from.iter().cloned());
-                }
-                None => {
-                    let text = format!("section {path} is not defined");
-                    let help = "write the full dotted path, starting at the top-level section";
-                    self.diagnostics.push(Diagnostic::error(Code::Reference, span, text).help(help));
-                }
-            }
-        }
-        for (_, inner) in &mut whole.sections {
-            self.left = self.left.saturating_sub(1);
-            if self.left > 0 {
-                *inner = self.resolved(inner, depth + 1);
-            }
-        }
-        whole
+        self.section_index.entry(&mut self.sections, name, || Section { span, ..Section::default() })
     }
 }
 
 /// Parses a file and its includes. The caller passes the main file's text, so that it is read only once.
 pub fn parse(path: &Path, text: String) -> (Text, Section, Vec<Diagnostic>) {
-    let mut files = Files::default();
+    let mut all = Text::default();
+    let (whole, diagnostics) = parse_more(&mut all, path, text);
+    (all, whole, diagnostics)
+}
+
+/// Like `parse`, but appends to the text of files that were parsed before.
+pub(super) fn parse_more(all: &mut Text, path: &Path, text: String) -> (Section, Vec<Diagnostic>) {
+    let mut files = Files { text: all, diagnostics: Vec::new(), has_references: false, is_cut_off: false };
     let mut root = Section::default();
     files.parse(path, text, &mut root, 0);
-    let Files { text, mut diagnostics } = files;
-    let whole = InheritanceResolver { root: &root, diagnostics: &mut diagnostics, left: SECTIONS_MAX }
-        .resolved(&root, 0);
-    (text, whole, diagnostics)
+    let Files { mut diagnostics, has_references, .. } = files;
+    let whole = if has_references { inheritance::resolve(&root, &mut diagnostics) } else { root };
+    (whole, diagnostics)
 }
 
-#[derive(Default)]
-struct Files {
-    text: Text,
+struct Files<'t> {
+    text: &'t mut Text,
     diagnostics: Vec<Diagnostic>,
+    has_references: bool,
+    /// True once a limit on includes was reported. No further file is read.
+    is_cut_off: bool,
 }
 
-impl Files {
+impl Files<'_> {
     fn parse(&mut self, path: &Path, text: String, into: &mut Section, depth: usize) {
+        let text = text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text);
+        let text = if text.contains('\n') { text } else { text.replace('\r', "\n") };
         let base = self.text.all.len();
         self.text.files.push((base, path.display().to_string()));
         self.text.all.push_str(&text);
@@ -187,19 +168,35 @@ impl Files {
         into: &mut Section,
         depth: usize,
     ) {
-        let pattern = directory.join(pattern);
+        let pattern = Path::new(&glob::Pattern::escape(&directory.to_string_lossy())).join(pattern);
         let found = match glob::glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
             Err(why) => return self.syntax_error(span, format!("invalid file name pattern: {why}")),
         };
-        let paths: Vec<PathBuf> = found.filter_map(Result::ok).take(FILES_MAX + 1).collect();
-        for path in paths {
-            if self.text.files.len() > FILES_MAX || depth >= DEPTH_MAX {
-                return self.syntax_error(span, "too many files are included; does one include itself?");
+        // Unlike the shell's, this glob's wildcards match a leading dot, which would load an editor's backup files.
+        let is_hidden =
+            |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        let paths = found.filter_map(Result::ok).filter(|path| is_hidden(&pattern) || !is_hidden(path));
+        for path in paths.filter(|path| !path.is_dir()) {
+            if self.is_cut_off {
+                return;
             }
-            let room = TEXT_LEN_MAX.saturating_sub(self.text.all.len());
-            let text = read_bounded(&path, room)
-                .and_then(|bytes| String::from_utf8(bytes).map_err(|_| "it is not UTF-8".to_owned()));
+            if self.text.files.len() > INCLUDES_MAX || depth >= DEPTH_MAX {
+                self.is_cut_off = true;
+                let text = match depth >= DEPTH_MAX {
+                    true => {
+                        format!("includes are nested more than {DEPTH_MAX} deep; does a file include itself?")
+                    }
+                    false => format!("more than {INCLUDES_MAX} files are included"),
+                };
+                return self.syntax_error(span, text);
+            }
+            let text = read_bounded(&path, TEXT_LEN_MAX).map(|bytes| decode(&bytes));
+            if text.as_ref().is_ok_and(|text| self.text.all.len() + text.len() > TEXT_LEN_MAX) {
+                self.is_cut_off = true;
+                let text = format!("the file and its includes exceed the limit of {TEXT_LEN_MAX} bytes");
+                return self.diagnostics.push(Diagnostic::error(Code::File, span, text));
+            }
             match text {
                 Ok(text) => self.parse(&path, text, into, depth + 1),
                 Err(why) => self.diagnostics.push(Diagnostic::error(
@@ -223,18 +220,17 @@ struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     /// Parses settings up to the end of the file or a closing brace, which is not consumed. Returns true at a brace.
-    fn settings(&mut self, files: &mut Files, into: &mut Section, depth: usize) -> bool {
+    fn settings(&mut self, files: &mut Files<'_>, into: &mut Section, depth: usize) -> bool {
         loop {
-            self.skip(|c| c.is_ascii_whitespace());
+            self.skip_blanks();
             match self.next() {
                 None => return false,
                 Some('}') => return true,
-                Some('#') => self.skip(|c| c != '\n'),
                 Some(c) if is_name(c) => self.setting(files, into, depth),
                 Some(c) => {
                     files.syntax_error(
                         self.absolute_span(self.at..self.at + c.len_utf8()),
-                        format!("{c:?} is not expected here"),
+                        "this character is not expected here",
                     );
                     self.skip(|c| c != '\n');
                 }
@@ -243,14 +239,14 @@ impl<'a> Cursor<'a> {
     }
 
     /// `key = value`, `section {…}`, `section : others {…}` or `include pattern`.
-    fn setting(&mut self, files: &mut Files, into: &mut Section, depth: usize) {
+    fn setting(&mut self, files: &mut Files<'_>, into: &mut Section, depth: usize) {
         let (name, name_span) = self.word(|c| is_name(c) || c == '.');
         self.skip(|c| matches!(c, ' ' | '\t'));
         if name == "include" && self.next() != Some('=') {
             let Value { text, span } = self.value(files);
             return files.include(&text, span, self.directory, into, depth);
         }
-        self.skip(|c| c.is_ascii_whitespace());
+        self.skip_blanks();
         let (outer, last) = match name.rsplit_once('.') {
             Some((outer, last)) => (outer.split('.').collect(), last),
             None => (Vec::new(), name),
@@ -264,15 +260,49 @@ impl<'a> Cursor<'a> {
         match self.next() {
             Some('=') => {
                 self.at += 1;
-                let value = self.value(files);
-                let span = if value.span.is_empty() { name_span } else { value.span };
-                holder.set(last.to_owned(), Value { span, ..value });
+                let Value { mut text, span } = self.value(files);
+                let span = if span.is_empty() { name_span } else { span };
+                if text.contains(char::REPLACEMENT_CHARACTER) {
+                    let error = Diagnostic::error(Code::Value, span.clone(), "this value is not UTF-8");
+                    files.diagnostics.push(
+                        error.help(
+                            "save the file as UTF-8; write a binary secret as 0x and hexadecimal digits",
+                        ),
+                    );
+                }
+                if let Some(space) = text.chars().find(|c| c.is_whitespace() && !c.is_ascii()) {
+                    let text = format!("this value contains the unusual space U+{:04X}", u32::from(space));
+                    let warning = Diagnostic::warning(Code::Value, span.clone(), text);
+                    files
+                        .diagnostics
+                        .push(warning.help("it is part of the value; retype it unless that is intended"));
+                }
+                if SECRET_KEYS.contains(&last) {
+                    self.check_end_of_secret(files, &span);
+                }
+                // Messages quote values,,, so a secret must not become part of one.
+                if !SECRET_KEYS.contains(&last) && secret_assignment(&text).is_some() {
+                    let error = Diagnostic::error(
+                        Code::Syntax,
+                        span.clone(),
+                        "this value runs into the next setting",
+                    );
+                    files
+                        .diagnostics
+                        .push(error.help("put each setting on its own line, and close every quotation mark"));
+                    text.clear();
+                }
+                holder.set(last.to_owned(), Value { text, span });
             }
             Some(':' | '{') => {
                 let section = holder.open(last, name_span.clone());
                 self.references(section);
+                files.has_references |= !section.inherits_from.is_empty();
                 if self.next() != Some('{') {
-                    return files.syntax_error(name_span, format!("missing opening brace after {name}"));
+                    // What was taken for references may be a secret, as in `secret: text`.
+                    section.inherits_from.clear();
+                    self.skip(|c| !matches!(c, '\n' | '}'));
+                    return files.syntax_error(name_span, "missing opening brace after this name");
                 }
                 self.at += 1;
                 match self.settings(files, section, depth + 1) {
@@ -283,13 +313,36 @@ impl<'a> Cursor<'a> {
                 }
             }
             _ => {
+                // The name is not quoted, because it may be the rest of a secret.
+                self.at = name_span.end - self.base;
                 files.diagnostics.push(
-                    Diagnostic::error(Code::Syntax, name_span, format!("{name} has no value"))
-                        .help(format!("write  {name} = VALUE  or  {name} {{ … }}")),
+                    Diagnostic::error(Code::Syntax, name_span, "this name has no value")
+                        .help("write  NAME = VALUE  or  NAME { … }"),
                 );
                 self.skip(|c| !matches!(c, '\n' | '}'));
             }
         }
+    }
+
+    /// Reports an unquoted secret that `#` or `}` cuts short. What follows a brace is skipped, so that no message quotes it.
+    fn check_end_of_secret(&mut self, files: &mut Files<'_>, span: &Range<usize>) {
+        let (before, behind) = self.text.split_at(self.at);
+        let mut behind = behind.chars();
+        let (end, next) = (behind.next(), behind.next());
+        if before.ends_with([' ', '\t', '"']) || next.is_none_or(|c| c.is_whitespace() || c == '}') {
+            return;
+        }
+        let diagnostic = match end {
+            Some('#') => Diagnostic::warning(
+                Code::Secret,
+                span.clone(),
+                "the secret ends at #, which starts a comment",
+            ),
+            Some('}') => Diagnostic::error(Code::Syntax, span.clone(), "the secret contains a closing brace"),
+            _ => return,
+        };
+        files.diagnostics.push(diagnostic.help("put the secret in quotation marks"));
+        self.skip(|c| c != '\n');
     }
 
     /// `: one, two.three`
@@ -312,7 +365,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Parses words and quoted strings up to the end of the line, joined by single spaces.
-    fn value(&mut self, files: &mut Files) -> Value {
+    fn value(&mut self, files: &mut Files<'_>) -> Value {
         let mut parts = Vec::new();
         let mut span = self.at..self.at;
         loop {
@@ -333,7 +386,7 @@ impl<'a> Cursor<'a> {
         Value { text: parts.join(" "), span: self.absolute_span(span) }
     }
 
-    fn quoted(&mut self, files: &mut Files) -> String {
+    fn quoted(&mut self, files: &mut Files<'_>) -> String {
         let start = self.at;
         let mut text = String::new();
         let mut rest = self.text[start + 1..].char_indices();
@@ -348,9 +401,11 @@ impl<'a> Cursor<'a> {
                     Some('r') => text.push('\r'),
                     Some('t') => text.push('\t'),
                     // Line continuation.
+                    Some('\r') if rest.as_str().starts_with('\n') => _ = rest.next(),
                     Some('\n') | None => {}
                     Some(c) => text.push(c),
                 },
+                '\r' => {}
                 c => text.push(c),
             }
         }
@@ -368,6 +423,17 @@ impl<'a> Cursor<'a> {
         self.at += rest.find(|c| !of(c)).unwrap_or(rest.len());
     }
 
+    /// Skips comments, white space including the no-break spaces of text copied from a web page, and byte order marks.
+    fn skip_blanks(&mut self) {
+        loop {
+            self.skip(|c| c.is_whitespace() || c == '\u{feff}');
+            if self.next() != Some('#') {
+                return;
+            }
+            self.skip(|c| c != '\n');
+        }
+    }
+
     fn word(&mut self, of: impl Fn(char) -> bool) -> (&'a str, Range<usize>) {
         let start = self.at;
         self.skip(of);
@@ -379,6 +445,6 @@ impl<'a> Cursor<'a> {
     }
 }
 
-fn is_name(c: char) -> bool {
+pub(super) fn is_name(c: char) -> bool {
     !matches!(c, '#' | '{' | '}' | ':' | '.' | ',' | '=' | '"') && !c.is_whitespace() && !c.is_control()
 }

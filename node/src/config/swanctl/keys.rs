@@ -4,7 +4,9 @@
 //! the key's `KeyHandling`. A setting that affects what is protected or which peers are admitted is never ignored
 //! silently.
 
-use super::grammar::Section;
+use std::ops::Range;
+
+use super::grammar::{Section, Value};
 use crate::config::diagnostic::{Code, Diagnostic};
 use crate::config::reader::nearest;
 
@@ -27,13 +29,13 @@ const REKEY: KeyHandling = Ignored(
     "rekeys are spread over the last tenth of the rekey time, and hard lifetimes are derived from it",
 );
 const MEDIATION: KeyHandling = Refused("the mediation extension is not supported");
-const COPIED: KeyHandling = Ignored("DF, ECN and DSCP are always handled as RFC 4301 specifies");
+const COPIED: KeyHandling = Ignored("ECN and DSCP are always handled as RFC 4301 specifies");
 
 /// (path, silently accepted values, handling). `*` matches a user-chosen name; `local*` matches names with that prefix.
 #[rustfmt::skip]
 pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.version", &["0", "2"], IKEV1),
-    ("connections.*.local_addrs", &["%any", "%any4", "%any6", "0.0.0.0/0", "::/0"], Ignored("the service addresses are set in node.toml")),
+    ("connections.*.local_addrs", &["%any", "%any4", "%any6", "0.0.0.0", "::", "0.0.0.0/0", "::/0", "0.0.0.0/0,::/0"], Ignored("the service addresses are set in node.toml")),
     ("connections.*.remote_addrs", &[], Mapped("remote.address")),
     ("connections.*.local_port", &["500"], Refused("the gateway always listens on ports 500 and 4500")),
     ("connections.*.remote_port", &["500", "4500"], Refused("connections are always initiated to port 500")),
@@ -49,13 +51,13 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.fragmentation", &["yes", "force"], Ignored("long IKE messages are always fragmented if the peer supports it")),
     ("connections.*.childless", &["allow", "never"], Refused("an IKE SA is always established with a Child SA")),
     ("connections.*.send_certreq", &["yes"], Ignored("certificate requests are always sent to peers that use certificates")),
-    ("connections.*.send_cert", &["ifasked", "always"], Refused("the gateway always sends its certificate")),
+    ("connections.*.send_cert", &["ifasked", "always"], Ignored("the gateway always sends its certificate")),
     ("connections.*.ocsp", &["reply", "never"], Refused("OCSP is not supported")),
     ("connections.*.ppk_id", &[], Mapped("ppk.id")),
     ("connections.*.ppk_required", &[], Mapped("ppk.required")),
     ("connections.*.keyingtries", &[], Ignored("an initiated connection is retried until it is established")),
     ("connections.*.unique", &[], Mapped("unique")),
-    ("connections.*.reauth_time", &["0"], Ignored("IKE SAs are rekeyed, not reauthenticated")),
+    ("connections.*.reauth_time", &[], Mapped("reauth")),
     ("connections.*.rekey_time", &[], Mapped("rekey")),
     ("connections.*.over_time", &[], REKEY),
     ("connections.*.rand_time", &[], REKEY),
@@ -68,7 +70,7 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
 
     ("connections.*.local*.round", &[], Mapped("one round")),
     ("connections.*.local*.certs", &[], Mapped("local.cert")),
-    ("connections.*.local*.cert*.file", &[], Refused("name the file in certs")),
+    ("connections.*.local*.cert*.file", &[], Mapped("local.cert")),
     ("connections.*.local*.cert*.handle", &[], TOKEN),
     ("connections.*.local*.cert*.slot", &[], TOKEN),
     ("connections.*.local*.cert*.module", &[], TOKEN),
@@ -81,23 +83,23 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
 
     ("connections.*.remote*.round", &[], Mapped("one round")),
     ("connections.*.remote*.id", &[], Mapped("remote.id")),
-    ("connections.*.remote*.eap_id", &["%any"], Refused("password users are defined in [secrets]")),
+    ("connections.*.remote*.eap_id", &[], Mapped("remote.eap_id")),
     ("connections.*.remote*.groups", &[], Refused("group membership is not checked, so any user would be admitted")),
     ("connections.*.remote*.cert_policy", &[], Refused("certificate policies are not checked")),
-    ("connections.*.remote*.certs", &[], Refused("peers are matched by CA and identity, not by a specific certificate")),
-    ("connections.*.remote*.cert*.file", &[], Refused("peers are matched by CA and identity, not by a specific certificate")),
+    ("connections.*.remote*.certs", &[], Mapped("remote.cert")),
+    ("connections.*.remote*.cert*.file", &[], Mapped("remote.cert")),
     ("connections.*.remote*.cert*.handle", &[], TOKEN),
     ("connections.*.remote*.cert*.slot", &[], TOKEN),
     ("connections.*.remote*.cert*.module", &[], TOKEN),
     ("connections.*.remote*.cacerts", &[], Mapped("remote.authority")),
-    ("connections.*.remote*.cacert*.file", &[], Refused("name the file in cacerts")),
+    ("connections.*.remote*.cacert*.file", &[], Mapped("remote.authority")),
     ("connections.*.remote*.cacert*.handle", &[], TOKEN),
     ("connections.*.remote*.cacert*.slot", &[], TOKEN),
     ("connections.*.remote*.cacert*.module", &[], TOKEN),
     ("connections.*.remote*.ca_id", &[], Refused("name the CA's file in cacerts")),
     ("connections.*.remote*.pubkeys", &[], Refused("raw public keys are not supported yet")),
     ("connections.*.remote*.revocation", &[], Mapped("remote.revocation")),
-    ("connections.*.remote*.auth", &[], Mapped("remote.auth")),
+    ("connections.*.remote*.auth", &[], Mapped("remote.auth, remote.signatures")),
 
     ("connections.*.children.*.ah_proposals", &[], Refused("AH is not supported")),
     ("connections.*.children.*.esp_proposals", &[], Mapped("esp")),
@@ -105,20 +107,20 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.children.*.local_ts", &[], Mapped("local_ts")),
     ("connections.*.children.*.remote_ts", &[], Mapped("remote_ts")),
     ("connections.*.children.*.rekey_time", &[], Mapped("rekey.after")),
-    ("connections.*.children.*.life_time", &[], REKEY),
+    ("connections.*.children.*.life_time", &[], Mapped("rekey.after")),
     ("connections.*.children.*.rand_time", &[], REKEY),
     ("connections.*.children.*.rekey_bytes", &[], Mapped("rekey.bytes")),
-    ("connections.*.children.*.life_bytes", &[], REKEY),
+    ("connections.*.children.*.life_bytes", &[], Mapped("rekey.bytes")),
     ("connections.*.children.*.rand_bytes", &[], REKEY),
     ("connections.*.children.*.rekey_packets", &["0"], Ignored("a Child SA is rekeyed by time and bytes, and long before its sequence numbers run out")),
     ("connections.*.children.*.life_packets", &["0"], REKEY),
     ("connections.*.children.*.rand_packets", &["0"], REKEY),
     ("connections.*.children.*.updown", &[], Ignored("no script is run: set firewall rules on the host, and follow events with `pontoon events -f`")),
-    ("connections.*.children.*.hostaccess", &[], Ignored("no script is run")),
-    ("connections.*.children.*.mode", &["tunnel"], Refused("only tunnel mode is supported")),
+    ("connections.*.children.*.hostaccess", &["no"], Ignored("no script is run")),
+    ("connections.*.children.*.mode", &["tunnel", "pass", "drop"], Refused("only tunnel mode is supported")),
     ("connections.*.children.*.policies", &["yes"], Refused("tunnel traffic is always checked against the traffic selectors")),
     ("connections.*.children.*.policies_fwd_out", &["no"], KERNEL),
-    ("connections.*.children.*.dpd_action", &["clear", "none"], Mapped("start")),
+    ("connections.*.children.*.dpd_action", &[], Mapped("start")),
     ("connections.*.children.*.ipcomp", &["no"], Ignored("packets are not compressed")),
     ("connections.*.children.*.inactivity", &["0"], Ignored("idle Child SAs are not closed")),
     ("connections.*.children.*.reqid", &["0"], KERNEL),
@@ -137,12 +139,12 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("connections.*.children.*.replay_window", &[], Ignored("the replay window is large and cannot be disabled")),
     ("connections.*.children.*.per_cpu_sas", &["no"], KERNEL),
     ("connections.*.children.*.hw_offload", &["no", "auto"], KERNEL),
-    ("connections.*.children.*.copy_df", &["yes"], COPIED),
+    ("connections.*.children.*.copy_df", &[], Mapped("copy_df")),
     ("connections.*.children.*.copy_ecn", &["yes"], COPIED),
     ("connections.*.children.*.copy_dscp", &["out"], COPIED),
     ("connections.*.children.*.icmp", &["no"], KERNEL),
-    ("connections.*.children.*.start_action", &["none"], Mapped("start")),
-    ("connections.*.children.*.close_action", &["none"], Mapped("start")),
+    ("connections.*.children.*.start_action", &[], Mapped("start")),
+    ("connections.*.children.*.close_action", &[], Mapped("start")),
 
     ("secrets.eap*.secret", &[], Mapped("secrets.NAME.eap")),
     ("secrets.eap*.id*", &[], Mapped("secrets.NAME.ids")),
@@ -155,15 +157,15 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("secrets.ppk*.secret", &[], Mapped("secrets.NAME.ppk")),
     ("secrets.ppk*.id*", &[], Mapped("secrets.NAME.ids")),
     ("secrets.private*.file", &[], Mapped("local.key")),
-    ("secrets.private*.secret", &[], Refused("encrypted keys are not supported: openssl pkey -in OLD -out NEW")),
+    ("secrets.private*.secret", &[], Mapped("local.key")),
     ("secrets.rsa*.file", &[], Mapped("local.key")),
-    ("secrets.rsa*.secret", &[], Refused("encrypted keys are not supported: openssl pkey -in OLD -out NEW")),
+    ("secrets.rsa*.secret", &[], Mapped("local.key")),
     ("secrets.ecdsa*.file", &[], Mapped("local.key")),
-    ("secrets.ecdsa*.secret", &[], Refused("encrypted keys are not supported: openssl pkey -in OLD -out NEW")),
+    ("secrets.ecdsa*.secret", &[], Mapped("local.key")),
     ("secrets.pkcs8*.file", &[], Mapped("local.key")),
-    ("secrets.pkcs8*.secret", &[], Refused("encrypted keys are not supported: openssl pkey -in OLD -out NEW")),
-    ("secrets.pkcs12*.file", &[], Refused("PKCS#12 is not supported: openssl pkcs12 -nodes -in FILE")),
-    ("secrets.pkcs12*.secret", &[], Refused("PKCS#12 is not supported: openssl pkcs12 -nodes -in FILE")),
+    ("secrets.pkcs8*.secret", &[], Mapped("local.key")),
+    ("secrets.pkcs12*.file", &[], Mapped("local.cert, local.key")),
+    ("secrets.pkcs12*.secret", &[], Mapped("local.cert, local.key")),
     ("secrets.token*.handle", &[], TOKEN),
     ("secrets.token*.slot", &[], TOKEN),
     ("secrets.token*.module", &[], TOKEN),
@@ -182,96 +184,99 @@ pub const KEYS: &[(&str, &[&str], KeyHandling)] = &[
     ("authorities.*.module", &[], TOKEN),
     ("authorities.*.crl_uris", &[], Mapped("authorities.NAME.crl")),
     ("authorities.*.ocsp_uris", &[], Refused("OCSP is not supported: name a CRL in crl_uris")),
-    ("authorities.*.cert_uri_base", &[], Refused("certificates are always sent in full, not as URLs")),
+    ("authorities.*.cert_uri_base", &[], Ignored("certificates are always sent in full, not as URLs")),
 ];
 
-/// Checks every key below a top-level section. Sections unknown to swanctl are allowed as templates for inheritance.
-pub fn check_top_level_section(name: &str, section: &Section, notes: &mut Vec<Diagnostic>) {
-    const READ: [&str; 4] = ["connections", "secrets", "pools", "authorities"];
-    if READ.contains(&name) {
-        return check_section(section, &mut vec![name.to_owned()], notes);
-    }
-    if let Some(near) = nearest(name, READ.into_iter()) {
-        let text = format!("section {name} is not used");
-        notes.push(
-            Diagnostic::warning(Code::Advice, section.span.clone(), text)
-                .help(format!("did you mean {near}?")),
-        );
+/// The top-level sections that swanctl reads. Others are allowed as templates for inheritance.
+const READ: [&str; 4] = ["connections", "secrets", "pools", "authorities"];
+
+/// A row of `KEYS` whose path is split into names, without those of the sections entered so far.
+type Row<'r> = (&'r [&'static str], &'static [&'static str], KeyHandling);
+
+/// Checks every key of a file.
+pub fn check(whole: &Section, notes: &mut Vec<Diagnostic>) {
+    let paths: Vec<Vec<&'static str>> = KEYS.iter().map(|(path, ..)| path.split('.').collect()).collect();
+    let rows: Vec<Row<'_>> = paths
+        .iter()
+        .zip(KEYS)
+        .map(|(path, (_, quiet, handling))| (path.as_slice(), *quiet, *handling))
+        .collect();
+    for (name, section) in &whole.sections {
+        if READ.contains(&name.as_str()) {
+            check_section(section, &enter(&rows, name), notes);
+        } else if let Some(near) = nearest(name, READ.into_iter()) {
+            let warning = Diagnostic::warning(
+                Code::Advice,
+                section.span.clone(),
+                format!("section {name} is not used"),
+            );
+            notes.push(warning.help(format!("did you mean {near}?")));
+        }
     }
 }
 
-fn check_section(section: &Section, path: &mut Vec<String>, notes: &mut Vec<Diagnostic>) {
-    for (key, value) in &section.values {
-        path.push(key.clone());
-        if !value.text.is_empty() {
-            check_value(path, &value.text, value.span.clone(), notes);
+/// Returns the rows that apply inside the named section.
+fn enter<'r>(rows: &[Row<'r>], name: &str) -> Vec<Row<'r>> {
+    let inside = rows.iter().filter(|(path, ..)| path.len() > 1 && matches_name(path[0], name));
+    inside.map(|&(path, quiet, handling)| (&path[1..], quiet, handling)).collect()
+}
+
+fn check_section(section: &Section, rows: &[Row<'_>], notes: &mut Vec<Diagnostic>) {
+    for (key, value) in section.values.iter().filter(|(_, value)| !value.text.is_empty()) {
+        match rows.iter().find(|(path, ..)| path.len() == 1 && matches_name(path[0], key)) {
+            Some(row) => notes.extend(check_value(key, value, row)),
+            None => notes.push(unknown("key", key, &value.span, rows)),
         }
-        path.pop();
     }
     for (name, inner) in &section.sections {
-        path.push(name.clone());
-        match KEYS.iter().any(|(known, ..)| matches_path(known, path, true)) {
-            true => check_section(inner, path, notes),
-            false => unknown(path, inner.span.clone(), true, notes),
+        match enter(rows, name).as_slice() {
+            [] => notes.push(unknown("section", name, &inner.span, rows)),
+            rows => check_section(inner, rows, notes),
         }
-        path.pop();
     }
 }
 
-fn check_value(path: &[String], text: &str, span: std::ops::Range<usize>, notes: &mut Vec<Diagnostic>) {
-    let Some((_, harmless, handling)) = KEYS.iter().find(|(known, ..)| matches_path(known, path, false))
-    else {
-        return unknown(path, span, false, notes);
-    };
-    if harmless.iter().any(|word| is_equivalent(word, text)) {
-        return;
+fn check_value(key: &str, value: &Value, (_, quiet, handling): &Row<'_>) -> Option<Diagnostic> {
+    if quiet.iter().any(|word| is_equivalent(word, &value.text)) {
+        return None;
     }
-    let key = path.last().map_or("", String::as_str);
-    let (diagnostic, why) = match handling {
-        KeyHandling::Mapped(_) => return,
-        KeyHandling::Ignored(why) => {
-            (Diagnostic::warning(Code::Advice, span, format!("{key} is ignored")), why)
+    let span = value.span.clone();
+    match handling {
+        Mapped(_) => None,
+        Ignored(why) => Some(Diagnostic::warning(Code::Advice, span, format!("{key} is ignored")).help(*why)),
+        Refused(why) => {
+            Some(Diagnostic::error(Code::NotBuilt, span, format!("{key} is not supported")).help(*why))
         }
-        KeyHandling::Refused(why) => {
-            (Diagnostic::error(Code::NotBuilt, span, format!("{key} is not supported")), why)
-        }
-    };
-    notes.push(diagnostic.help(*why));
+    }
 }
 
-fn unknown(path: &[String], span: std::ops::Range<usize>, section: bool, notes: &mut Vec<Diagnostic>) {
-    let (name, outer) = path.split_last().map_or(("", path), |(last, outer)| (last.as_str(), outer));
-    let siblings = KEYS.iter().filter_map(|(known, ..)| {
-        let names: Vec<&str> = known.split('.').collect();
-        let beside = names.len() > outer.len()
-            && names.iter().zip(outer).all(|(name, given)| matches_name(name, given));
-        beside.then(|| names[outer.len()].trim_end_matches('*')).filter(|name| !name.is_empty())
-    });
-    let what = if section { "section" } else { "key" };
-    let diagnostic = Diagnostic::error(Code::UnknownKey, span, format!("unknown swanctl.conf {what} {name}"));
-    notes.push(match nearest(name, siblings) {
-        Some(near) => diagnostic.help(format!("did you mean {near}?")),
-        None => diagnostic,
-    });
+fn unknown(what: &str, name: &str, span: &Range<usize>, rows: &[Row<'_>]) -> Diagnostic {
+    let siblings =
+        rows.iter().map(|(path, ..)| path[0].trim_end_matches('*')).filter(|name| !name.is_empty());
+    let holds_secret = rows.iter().any(|(path, ..)| path[0] == "secret");
+    let near = nearest(name, siblings);
+    // Next to a secret, an unrecognizable name may be a part of it.
+    let shown = if holds_secret && near.is_none() { "in this secret" } else { name };
+    let error =
+        Diagnostic::error(Code::UnknownKey, span.clone(), format!("unknown swanctl.conf {what} {shown}"));
+    match near {
+        Some(near) => error.help(format!("did you mean {near}?")),
+        None => error,
+    }
 }
 
-/// Matches a path against a key pattern. With `inside`, the path must name a section that encloses the key.
-fn matches_path(pattern: &str, path: &[String], inside: bool) -> bool {
-    let mut names = pattern.split('.');
-    let all = path.iter().all(|given| names.next().is_some_and(|name| matches_name(name, given)));
-    all && names.next().is_some() == inside
-}
-
+/// strongSwan ignores the letter case of the sections of a connection, and of no other name.
 fn matches_name(pattern: &str, name: &str) -> bool {
-    match pattern.strip_suffix('*') {
-        Some(prefix) => name.starts_with(prefix),
-        None => pattern == name,
-    }
+    let (word, given) = match pattern.strip_suffix('*') {
+        Some(prefix) => (prefix, name.get(..prefix.len()).unwrap_or(name)),
+        None => (pattern, name),
+    };
+    word == given || matches!(word, "children" | "local" | "remote") && word.eq_ignore_ascii_case(given)
 }
 
 /// Compares values, treating all spellings of a boolean or of a zero duration as equal.
 fn is_equivalent(word: &str, text: &str) -> bool {
-    let known = |text: &str| match text.to_ascii_lowercase().as_str() {
+    let known = |text: &str| match text.to_ascii_lowercase().replace(' ', "").as_str() {
         "yes" | "true" | "enabled" => "yes".to_owned(),
         "no" | "false" | "disabled" => "no".to_owned(),
         "0s" | "0m" | "0h" | "0d" => "0".to_owned(),

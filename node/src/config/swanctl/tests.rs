@@ -10,6 +10,9 @@ use ipsec::policy::{Auth, Connection, Gateway, Unique};
 use super::*;
 use crate::config::gateway_toml::tests::certificates::ca::{Ca, Key};
 
+mod meaning;
+mod syntax;
+
 const SITE: &str = "\
 connections {
    net-net {
@@ -74,6 +77,11 @@ fn diagnose(loaded: &Loaded) -> Vec<String> {
     loaded.report.diagnostics.iter().map(line).collect()
 }
 
+/// Like `diagnose`, without the warning that every file with default proposals gets.
+fn notable(loaded: &Loaded) -> Vec<String> {
+    diagnose(loaded).into_iter().filter(|line| !line.contains("default proposals")).collect()
+}
+
 fn gateway(loaded: Loaded) -> Gateway {
     let messages = diagnose(&loaded);
     loaded.gateway.unwrap_or_else(|| panic!("{messages:#?}\n{}", loaded.source.toml))
@@ -92,6 +100,10 @@ fn swanctl_format_is_detected() {
         ("gw : base, other {\n}", true),
         ("# as Debian ships it\ninclude conf.d/*.conf\n", true),
         ("version = 1\n[connections.a]\nlocal = { id = \"gw\" }\n", false),
+        ("\u{feff}connections # all\r\n\r\n{\r\n}", true),
+        ("connections { a { version = 2 } }", true),
+        ("gw : PSK a{b", false),
+        ("{\n}", false),
         ("x = { a = 1 }", false),
         ("version = 1\ninclude = \"conf.d/*.toml\"\n", false),
         ("", false),
@@ -105,7 +117,11 @@ fn site_to_site_with_psk_is_translated() {
     let loaded = loaded(&[("swanctl.conf", SITE)]);
     assert_eq!(
         diagnose(&loaded),
-        ["3:22 advice: local_addrs is ignored", "23:16 advice: mobike is ignored",]
+        [
+            "3:22 advice: local_addrs is ignored",
+            "23:16 advice: mobike is ignored",
+            "24:19 advice: the default proposals are narrower than strongSwan's"
+        ]
     );
     let gateway = gateway(loaded);
     let connection = only(&gateway);
@@ -116,10 +132,9 @@ fn site_to_site_with_psk_is_translated() {
     let child = &connection.children[0];
     assert_eq!((child.rekey_after_ms, child.rekey_bytes), (5_400_000, 500_000_000));
     assert_eq!((child.esp.len(), child.local_ts.len(), child.remote_ts.len()), (1, 1, 1));
-    // The secret that lists the peer is used, and the local identity is not treated as a peer's.
-    assert_eq!(gateway.psk(&ipsec::policy::Identity::parse("sun.example.org")).unwrap().len(), 24);
-    let ids: Vec<usize> = gateway.secrets.iter().map(|secret| secret.ids.len()).collect();
-    assert_eq!(ids, [1, 1]);
+    let secrets: Vec<(usize, usize)> =
+        gateway.secrets.iter().map(|it| (it.ids.len(), it.psk.len())).collect();
+    assert_eq!(secrets, [(1, 16), (2, 24)]);
 }
 
 #[test]
@@ -186,12 +201,7 @@ secrets {
             ("private/b-gw.key", key),
         ]
     };
-    // Overlapping pools are an error.
-    let both = loaded(&files(text));
-    assert!(diagnose(&both).iter().any(|line| line.contains("overlaps pool")), "{:?}", diagnose(&both));
-
-    let one_pool = text.replace("pools = v4\n", "\n");
-    let gateway = gateway(loaded(&files(&one_pool)));
+    let gateway = gateway(loaded(&files(text)));
     let (staff, admins) = (&gateway.connections[0], &gateway.connections[1]);
     assert!(matches!((&staff.remote_auth, staff.unique), (Auth::Eap, Unique::Replace)));
     assert!(
@@ -199,10 +209,11 @@ secrets {
         "the intermediate CA is included"
     );
     assert!(matches!(&admins.remote_auth, Auth::Certificate(trust) if trust.certificates().len() == 1));
-    assert_eq!(admins.remote_id.0, "C=CH, O=Example, CN=*");
+    assert_eq!(admins.remote_id.0, "C=CH,O=Example,CN=*");
     let pool = &gateway.pools[0];
+    assert_eq!((staff.pools.len(), admins.pools.len(), gateway.pools.len()), (2, 1, 2));
     let networks: Vec<String> = pool.addresses.iter().map(ToString::to_string).collect();
-    assert_eq!(networks, ["10.3.0.1/32", "10.3.0.2/31", "10.3.0.4/31", "10.3.0.6/32", "fec3::/120"]);
+    assert_eq!(networks, ["10.3.0.1/32", "10.3.0.2/31", "10.3.0.4/31", "10.3.0.6/32",]);
     assert_eq!((pool.dns.len(), gateway.users.len()), (2, 1));
 
     let without_key = loaded(&files(text)[..5]);
@@ -214,9 +225,8 @@ secrets {
 }
 
 /// The cases of strongSwan's quickstart: site-to-site, host-to-host, and roadwarriors without and with a virtual IP.
-/// Traffic to a peer's own address would have to go both through and around the tunnel, so the middle two are rejected.
 #[test]
-fn quickstart_examples_are_translated_or_rejected() {
+fn quickstart_examples_are_translated() {
     let root = Ca::root("strongswanCert");
     let own = root.issue("moon", &["moon.strongswan.org"], Key::P256);
     let sun = "\
@@ -226,12 +236,7 @@ children.net-net.start_action = trap
 ";
     let ours = "children.net-net.local_ts = 10.1.0.0/16\n";
     let theirs = "children.net-net.remote_ts = 10.2.0.0/16\n";
-    for (case, lines, refused) in [
-        ("site-to-site", [sun, ours, theirs], None),
-        ("host-to-host", [sun, "", ""], Some("the child has no explicit local_ts")),
-        ("roadwarrior", [ours, "", ""], Some("has no remote_ts, and its connection has no pool")),
-        ("roadwarrior with virtual IP", [ours, "pools = rw_pool", ""], None),
-    ] {
+    for lines in [[sun, ours, theirs], [sun, "", ""], [ours, "", ""], [ours, "pools = rw_pool", ""]] {
         let lines = lines.concat();
         let text = format!(
             "connections {{\ncase {{\nlocal.certs = moonCert.pem\nremote.auth = pubkey\n{lines}\n}}\n}}\n\
@@ -243,12 +248,10 @@ children.net-net.start_action = trap
             ("x509/moonCert.pem", &own.certificate),
             ("private/moonKey.pem", &own.key),
         ]);
-        let messages = diagnose(&loaded);
-        assert_eq!(loaded.gateway.is_some(), refused.is_none(), "{case}: {messages:?}");
-        assert!(
-            refused.is_none_or(|why| messages.iter().any(|line| line.contains(why))),
-            "{case}: {messages:?}"
-        );
+        let gateway = gateway(loaded);
+        let child = &only(&gateway).children[0];
+        let expected = (usize::from(lines.contains(ours)), usize::from(lines.contains(theirs)));
+        assert_eq!((child.local_ts.len(), child.remote_ts.len()), expected, "{lines}");
     }
 }
 
@@ -282,7 +285,7 @@ authorities {
         ("x509/gw.pem", &own.certificate),
         ("private/gw.key", &own.key),
     ]);
-    assert_eq!(diagnose(&loaded), ["1:1 advice: x509ca/corp.srl is ignored"]);
+    assert_eq!(notable(&loaded), ["1:1 advice: x509ca/corp.srl is ignored"]);
     let gateway = gateway(loaded);
     let Auth::Certificate(trusted) = &only(&gateway).remote_auth else { panic!("{gateway:?}") };
     assert_eq!(trusted.certificates().len(), 1, "only the research CA is trusted");
@@ -326,7 +329,7 @@ pools.staff {
         ])
     };
     let both = loaded(text);
-    assert_eq!(diagnose(&both), ["21:13 advice: subnet is ignored"]);
+    assert_eq!(notable(&both), ["21:13 advice: subnet is ignored"]);
     let read = gateway(both);
     assert!(only(&read).allows_eap_only());
     assert_eq!(read.pools[0].domains, ["corp.example.org", "lab.example.org"]);
@@ -393,7 +396,7 @@ authorities {
     fs::write(dir.path().join("x509crl/corp.crl"), root.revoke(&[7], (1_780_000_000, 4_000_000_000)))
         .unwrap();
     let load = || GatewaySource::load(&dir.path().join("swanctl.conf")).unwrap();
-    let messages = diagnose(&load());
+    let messages = notable(&load());
     assert!(
         messages.len() == 1 && messages[0].starts_with("19:18 file: cannot read /nowhere/corp.crl"),
         "{messages:?}"
@@ -419,17 +422,11 @@ fn security_relevant_settings_are_never_ignored() {
             "remote-2 {\nauth = psk\n}",
             "22:7 not-built: remote-2 is a second round of authentication",
         ),
-        (
-            "198.51.100.2",
-            "198.51.100.0/24",
-            "4:22 not-built: peers can be restricted only to a single address",
-        ),
         ("         id = sun.example.org", "groups = staff", "11:10 not-built: groups is not supported"),
-        ("aes128-sha256-x25519", "3des-sha1-modp1024", "24:19 value: 3des is too weak and is not supported"),
         (
-            "10.2.0.0/16",
-            "dynamic[tcp/80]",
-            "16:25 not-built: dynamic cannot be combined with other selectors or ports",
+            "aes128-sha256-x25519, default",
+            "3des-sha1-modp1024",
+            "24:19 not-built: no proposal remains without the unsupported 3des",
         ),
         ("10.2.0.0/16", "10.2.0.0/33", "16:25 value: 10.2.0.0/33 is not a network"),
         ("0sv+Nk", "0s!", "36:16 secret: the secret does not match its encoding prefix"),
@@ -467,35 +464,21 @@ fn includes_are_read_and_syntax_errors_located() {
     for (text, expected) in [
         (
             "include swanctl.conf\na {\n}\n",
-            "1:9 syntax: too many files are included; does one include itself?",
+            "1:9 syntax: includes are nested more than 16 deep; does a file include itself?",
         ),
         (
             "a : b {\n}\nb : a {\n}\n",
-            "1:5 reference: too many sections are inherited here; does b inherit from itself?",
+            "1:5 reference: references are nested more than 16 deep; does b inherit from itself?",
         ),
         ("a : c {\n}\n", "1:5 reference: section c is not defined"),
         ("a {\n b = 1\n", "1:1 syntax: a is not closed: a brace is missing"),
         ("a {\n}\n}\n", "3:1 syntax: unmatched closing brace"),
-        ("a {\n}\nb\n", "3:1 syntax: b has no value"),
+        ("a {\n}\nb\n", "3:1 syntax: this name has no value"),
         ("a {\n b = \"c\n}\n", "2:6 syntax: unterminated quoted string"),
-        ("a {\n}\n= 3\n", "3:1 syntax: '=' is not expected here"),
+        ("a {\n}\n= 3\n", "3:1 syntax: this character is not expected here"),
     ] {
         let messages = diagnose(&loaded(&[("swanctl.conf", text)]));
         assert!(messages.contains(&expected.to_owned()), "{expected}: {messages:#?}");
-    }
-}
-
-#[test]
-fn report_text_hides_secrets() {
-    for text in [
-        SITE.replace("0sv+Nk", "hunter2"),
-        "secrets {\n ike {\n secret = hunter2\n".to_owned(),
-        "secrets {\n ike.secret = \"hunter2\nhunter2\"\n}\n".to_owned(),
-        "secrets {\n ike {\n secret=hunter2 }}}\n".to_owned(),
-    ] {
-        let loaded = loaded(&[("swanctl.conf", &text)]);
-        assert!(!loaded.report.text.contains("hunter2"), "{}", loaded.report.text);
-        assert!(!loaded.source.toml.contains("hunter2"), "{}", loaded.source.toml);
     }
 }
 
