@@ -61,11 +61,6 @@ impl Sealer<'_> {
         Layout::new(self.child.protection(), inner).total
     }
 
-    /// Returns how many sequence numbers are available now.
-    pub fn numbers_left(&self) -> u64 {
-        if self.child.seal.is_some() { self.child.numbers.remaining() } else { 0 }
-    }
-
     /// Writes the ESP packet for `inner` to the start of `slot` (at least `sealed_len` bytes) and returns its length.
     /// Fails with `Block` if no sequence number is left until the next grant, or `Expired` at the SA's hard limit.
     pub fn seal(&mut self, inner: &[u8], slot: &mut [u8]) -> Result<usize, DropReason> {

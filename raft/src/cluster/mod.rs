@@ -343,11 +343,6 @@ impl Cluster {
         self.inner.timings.clone()
     }
 
-    /// Returns the size of the log on disk, in bytes.
-    pub fn log_bytes(&self) -> Option<u64> {
-        self.inner.log.upgrade().and_then(|log| log.disk_bytes())
-    }
-
     /// Takes a snapshot of the applied state, and purges all but the last `keep` entries that it covers.
     pub async fn compact(&self, keep: u64) -> Result<(), ProposeError> {
         let Some(applied) = self.status().applied else { return Ok(()) };

@@ -9,7 +9,7 @@
 //! 7. Leftovers of an interrupted sled snapshot are removed. On damage, sled's snapshots are set aside and the open is
 //!    retried once before the directory is quarantined.
 //! 8. A log with another format, cluster or node, or with a broken chain, is refused.
-//! 9. `disk_bytes` reports the size as a metric.
+//! 9. `disk_bytes` reports the size.
 //!
 //! One risk remains: after a power loss, sled's file may be corrupt, and the node must rejoin under a new id
 //! (`raft/tests/power_cut.rs`).
