@@ -43,6 +43,15 @@ pub const HALF_OPEN_BEFORE_COOKIE: usize = 8;
 /// The lifetime of a half-open IKE SA.
 pub const HALF_OPEN_MS: u64 = 30_000;
 
+/// The longest lifetime of a half-open IKE SA, including the time for which it waits for RADIUS servers.
+pub const HALF_OPEN_MS_MAX: u64 = 180_000;
+
+/// The longest timeout of a RADIUS server, which may wait for a user to confirm a second factor.
+pub const RADIUS_TIMEOUT_MS_MAX: u64 = 120_000;
+
+/// The longest timeout of a RADIUS request that does not wait for a user.
+pub const RADIUS_UNATTENDED_TIMEOUT_MS_MAX: u64 = 15_000;
+
 /// Split DNS domains sent to a client.
 pub const DOMAINS_MAX: usize = 32;
 
@@ -219,6 +228,7 @@ pub const FRAGMENT_PACKET_LEN: usize = 1_280;
 pub const FRAGMENT_PACKET_LEN_MIN: usize = 576;
 
 const _: () = assert!(SUBNETS_MAX + DNS_SERVERS_MAX + DOMAINS_MAX < CONFIG_ATTRIBUTES_MAX);
+const _: () = assert!(HALF_OPEN_MS + RADIUS_TIMEOUT_MS_MAX < HALF_OPEN_MS_MAX);
 const _: () = assert!(FIRST_BLOCK < LARGEST_BLOCK);
 const _: () = assert!(total_timeout_ms(RETRANSMIT_TRIES_MOBIKE) >= crate::spec::MOBIKE_TIMEOUT_MS);
 const _: () = assert!(START_WAIT_MS < START_WAIT_MS_MAX);

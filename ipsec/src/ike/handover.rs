@@ -19,13 +19,13 @@ use crate::radius::Granted;
 use crate::record::codec::{ike_keys, need, read_ike_keys, secret};
 use crate::record::{DecodeError, IkeSuite, Path, Side};
 use crate::types::{MessageId, Millis, Spi};
-use crate::{limits, wire};
+use crate::wire;
 
 use super::eap::radius::{Authorization, RadiusState};
 use super::eap::tls::TlsSession;
 use super::eap::{Eap, Stage, User};
 use super::keys::IntAuth;
-use super::responder::half_open::{Announced, HalfOpen, Progress};
+use super::responder::half_open::{Announced, HalfOpen, Progress, lifetime_ms};
 use super::{Context, Endpoint, sa};
 
 // The values of `pb::Eap::stage`.
@@ -73,7 +73,7 @@ impl Endpoint {
     fn import_half_open(&mut self, it: pb::HalfOpen, ctx: &mut Context<'_>) -> Result<(), DecodeError> {
         let spi = Spi(it.spi);
         let established = ctx.view.ike_spi_taken(spi);
-        if spi.segment() != self.guard.segment || established || it.age_ms >= limits::HALF_OPEN_MS {
+        if spi.segment() != self.guard.segment || established || it.age_ms >= lifetime_ms(it.extension_ms) {
             return Ok(());
         }
         let progress = read_progress(it.expected, it.failure, it.last_response, it.eap)?;
@@ -82,11 +82,15 @@ impl Endpoint {
         // Updates may be duplicated or reordered. Keep the sealer if the keys are unchanged: a second counter would
         // repeat IVs.
         if let Some(known) = self.half_open.get_mut(spi) {
+            let is_current = known.progress.expected <= progress.expected;
             if known.progress.expected < progress.expected {
                 (known.progress, known.int_auth) = (progress, int_auth);
                 if known.keys != keys {
                     known.set_keys(keys, self.guard.epoch, ctx).ok_or(length_error)?;
                 }
+            }
+            if is_current {
+                self.half_open.extend(spi, it.extension_ms);
             }
             return Ok(());
         }
@@ -110,6 +114,7 @@ impl Endpoint {
             nonce_r: it.nonce_r,
             int_auth,
             created: Millis(ctx.now.0.saturating_sub(it.age_ms)),
+            extension_ms: it.extension_ms,
             announced: Announced::of(&request.payloads),
             longest: None,
             busy: false,
@@ -136,6 +141,7 @@ fn encode_half_open(it: &HalfOpen, ctx: &Context<'_>) -> pb::HalfOpen {
         nonce_i: it.nonce_i.clone(),
         nonce_r: it.nonce_r.clone(),
         age_ms: ctx.now.since(it.created),
+        extension_ms: it.extension_ms,
         failure: last_response.clone().filter(|_| *failed),
         expected: expected.0,
         last_response: last_response.clone().filter(|_| !*failed),

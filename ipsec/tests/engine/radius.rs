@@ -7,6 +7,7 @@ use crypto::Secret;
 use ipsec::client::{Client, ClientCommand, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{self, DropReason, Event, RadiusQueryError};
+use ipsec::limits::{HALF_OPEN_MS, HALF_OPEN_MS_MAX, RADIUS_TIMEOUT_MS_MAX};
 use ipsec::policy::{Auth, Gateway, Identity, Radius};
 use ipsec::radius::{AccessResponse, Attribute, Cause, DiscardReason, DynamicRequest, RestrictionPolicy};
 use ipsec::record::{CloseReason, Phase};
@@ -388,6 +389,74 @@ fn query_overload_costs_one_retransmission() {
     assert!(lab.radius_response(query.ticket, Err(RadiusQueryError::Overload)).is_empty());
     settle(&mut lab, &mut server, &mut client, request);
     assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
+}
+
+/// Starts a login with the longest timeout. Returns the request that carries the user's password.
+fn until_password() -> (Lab, Server, Client, Vec<Datagram>) {
+    let (mut lab, corp, mut server) = world();
+    lab.gateway.radius = vec![Arc::new(Radius { timeout_ms: RADIUS_TIMEOUT_MS_MAX, ..(*radius()).clone() })];
+    let (mut client, mut request) = log_in(&mut lab, &corp, ANNA, PASSWORD);
+    for _ in 0..3 {
+        let reply = deliver(&mut lab, &mut server, &request);
+        request = lab.client_handle(&mut client, &reply);
+    }
+    (lab, server, client, request)
+}
+
+fn half_open(lab: &mut Lab) -> usize {
+    lab.engine(|engine, _| engine.half_open())
+}
+
+#[test]
+fn login_waits_for_second_factor() {
+    let (mut lab, mut server, mut client, request) = until_password();
+    for _ in 0..11 {
+        assert!(send(&mut lab, &request).is_empty() && lab.sleep(10_000).is_empty());
+    }
+    assert_eq!(lab.radius_queries.len(), 1, "retransmissions cause no further query");
+    let query = lab.radius_queries.remove(0);
+    let reply = lab.radius_response(query.ticket, server.answer(&query));
+    let request = lab.client_handle(&mut client, &reply);
+    lab.sleep(HALF_OPEN_MS - 1);
+    settle(&mut lab, &mut server, &mut client, request);
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
+}
+
+#[test]
+fn standby_keeps_login_that_waits_for_second_factor() {
+    let (mut lab, mut server, mut client, request) = until_password();
+    let mut mirrored: Vec<Secret> =
+        lab.engine(|engine, ctx| engine.export_changed(ctx)).into_iter().collect();
+    send(&mut lab, &request);
+    mirrored.extend(lab.engine(|engine, ctx| engine.export_changed(ctx)));
+    lab.radius_queries.clear();
+    lab.sleep(70_000);
+    lab.take_over();
+    for state in &mirrored {
+        lab.engine(|engine, ctx| engine.import(state, 70_000, ctx)).unwrap();
+    }
+    lab.sleep(1_000);
+    settle(&mut lab, &mut server, &mut client, request);
+    assert!(client.is_up(), "{:?} {:?}", client.ended(), lab.drops);
+}
+
+#[test]
+fn only_a_slow_server_extends_a_half_open_sa() {
+    let (mut lab, ..) = until_password();
+    lab.sleep(HALF_OPEN_MS);
+    assert_eq!(half_open(&mut lab), 0, "prompt responses leave no extra time");
+
+    let (mut lab, mut server, mut client, request) = until_password();
+    send(&mut lab, &request);
+    lab.sleep(RADIUS_TIMEOUT_MS_MAX);
+    let query = lab.radius_queries.remove(0);
+    let reply = lab.radius_response(query.ticket, server.answer(&query));
+    let request = lab.client_handle(&mut client, &reply);
+    send(&mut lab, &request);
+    lab.sleep(HALF_OPEN_MS_MAX - RADIUS_TIMEOUT_MS_MAX - 1);
+    assert_eq!(half_open(&mut lab), 1);
+    lab.sleep(1);
+    assert_eq!(half_open(&mut lab), 0, "all queries together are limited");
 }
 
 /// The standby has the server's State attribute. An unanswered query is repeated.

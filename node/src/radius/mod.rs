@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use crypto::rng::{OsRng, Rng};
 use ipsec::ike::{RadiusQuery, RadiusQueryError};
+use ipsec::limits::RADIUS_UNATTENDED_TIMEOUT_MS_MAX;
 use ipsec::policy::Radius;
 use ipsec::radius::{AUTHENTICATOR_LEN, AccessResponse, Accounting, PACKET_LEN_MAX, Reply, Request};
 use tokio::net::UdpSocket;
@@ -40,8 +41,9 @@ const ACCOUNTING_REQUESTS_MAX: usize = 64;
 const ACCOUNTING_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const ACCOUNTING_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Transmissions of a request within one server's timeout.
+/// Transmissions of a request within one server's timeout. A long timeout has more, so that a lost request is repeated soon.
 const TRIES: u32 = 3;
+const RETRANSMIT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Time during which a silent server is tried last.
 const DEAD_TIME: Duration = Duration::from_secs(60);
@@ -80,14 +82,14 @@ impl RadiusClient {
         let Ok(_room) = self.0.access_permits.try_acquire() else { return Err(RadiusQueryError::Overload) };
         let RadiusQuery { radius, access, server, .. } = query;
         let order = server.map_or_else(|| self.in_order(radius.servers.clone()), |server| vec![server]);
-        for server in order {
+        for (index, &server) in order.iter().enumerate() {
+            let timeout_ms = timeout_ms(radius, index + 1 == order.len());
             let mut authenticator = [0; AUTHENTICATOR_LEN];
             OsRng.fill(&mut authenticator);
             let request = access.request(identifier(), authenticator, &radius.secret);
             let request = request.map_err(|_| RadiusQueryError::TooLong)?;
-            let answer = self
-                .exchange(server, &request, radius.timeout_ms, |reply| AccessResponse::from(&reply))
-                .await;
+            let answer =
+                self.exchange(server, &request, timeout_ms, |reply| AccessResponse::from(&reply)).await;
             if let Some(answer) = answer {
                 return Ok((server, answer));
             }
@@ -114,7 +116,7 @@ impl RadiusClient {
                 let Ok(request) = accounting.request(identifier(), delay_s, &radius.secret) else {
                     return false;
                 };
-                if self.exchange(server, &request, radius.timeout_ms, |_| ()).await.is_some() {
+                if self.exchange(server, &request, timeout_ms(radius, false), |_| ()).await.is_some() {
                     return true;
                 }
             }
@@ -168,9 +170,10 @@ impl RadiusClient {
     ) -> io::Result<Option<T>> {
         let socket = connect(server).await?;
         let mut buffer = vec![0; PACKET_LEN_MAX];
-        for _ in 0..TRIES {
+        let tries = tries(timeout);
+        for _ in 0..tries {
             socket.send(request.octets()).await?;
-            let deadline = Instant::now() + timeout / TRIES;
+            let deadline = Instant::now() + timeout / tries;
             while let Ok(received) = timeout_at(deadline, socket.recv(&mut buffer)).await {
                 match request.open(&buffer[..received?]) {
                     Ok(reply) => return Ok(Some(read(reply))),
@@ -180,6 +183,22 @@ impl RadiusClient {
         }
         Ok(None)
     }
+}
+
+/// Returns the timeout for one server. A second factor delays only a conversation that has begun, which has one server.
+/// A dead server therefore does not hold up the next one, or accounting, for minutes.
+fn timeout_ms(radius: &Radius, may_wait_for_user: bool) -> u64 {
+    if may_wait_for_user {
+        radius.timeout_ms
+    } else {
+        radius.timeout_ms.min(RADIUS_UNATTENDED_TIMEOUT_MS_MAX)
+    }
+}
+
+/// Returns the number of transmissions within `timeout`.
+fn tries(timeout: Duration) -> u32 {
+    let intervals = timeout.as_millis().div_ceil(RETRANSMIT_INTERVAL_MAX.as_millis());
+    u32::try_from(intervals).unwrap_or(u32::MAX).max(TRIES)
 }
 
 /// Connects a socket from an ephemeral port and the local address that routes to `server`.

@@ -128,3 +128,14 @@ async fn concurrent_access_requests_are_limited() {
     drop(permits);
     assert_eq!(servers.authenticate(&access_query(radius, None)).await, Err(RadiusQueryError::Timeout));
 }
+
+#[test]
+fn long_timeout_delays_neither_retransmissions_nor_the_next_server() {
+    for (configured, transmissions, unattended) in
+        [(100, 3, 100), (15_000, 3, 15_000), (61_000, 13, 15_000), (120_000, 24, 15_000)]
+    {
+        let radius = Radius { timeout_ms: configured, ..radius(&[]) };
+        assert_eq!(tries(Duration::from_millis(configured)), transmissions);
+        assert_eq!((timeout_ms(&radius, true), timeout_ms(&radius, false)), (configured, unattended));
+    }
+}

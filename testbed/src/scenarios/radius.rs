@@ -10,7 +10,7 @@ use super::steps::{certified_gateway, expect_login_refused};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Connected, Gateway};
-use crate::net::charon::{Charon, Connection};
+use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::netns::Netns;
 use crate::net::world::radius::{AccountingRecord, FreeRadius, NAME};
@@ -33,6 +33,11 @@ pub(super) const LIST: &[Scenario] = &[
         name: "s8-radius-disconnect",
         description: "Disconnect and CoA requests, sent to nodes that do not own the session",
         run: disconnect,
+    },
+    Scenario {
+        name: "x6-radius-second-factor",
+        description: "FreeRADIUS accepts a user only after more than a minute",
+        run: second_factor,
     },
 ];
 
@@ -103,6 +108,25 @@ fn users(env: &TestEnv) -> Result {
         ensure!(number(stop, "Acct-Input-Packets")? >= 4, "fewer packets than were sent: {stop:?}");
     }
     Ok(())
+}
+
+fn second_factor(env: &TestEnv) -> Result {
+    const DELAY: Duration = Duration::from_secs(62);
+    let root = Ca::root("test");
+    let gateway = Gateway { radius: vec![SERVER.to_string()], ..gateway(env, &root)? };
+    // strongSwan's default schedule.
+    let patient = Settings { retransmit_timeout: 4.0, retransmit_tries: 5, ..settings() };
+    let spec = ClusterSpec { profile: "wan", ..ClusterSpec::default() };
+    let bridge = ClusterFixture::loaded(env, spec, &gateway, &patient)?;
+    bridge.cluster.any()?.apply(&gateway.toml().replace("timeout = \"1s\"", "timeout = \"100s\""))?;
+    let (namespace, dir) = (&bridge.cluster.server, env.path("freeradius"));
+    let _server =
+        FreeRadius::start_slow(namespace, &dir, &root, (ALICE, PASSWORD), &["Class = 0x61"], DELAY)?;
+    bridge.client.load(&Connection::client(ALICE).with_password(ALICE, PASSWORD, &root))?;
+    bridge.client.initiate_within(ALICE, Duration::from_secs(110))?;
+    // The fourth retransmission is due after 47 s.
+    ensure!(bridge.client.log().contains("retransmit 4 of request"), "the server did not delay its response");
+    bridge.ping()
 }
 
 /// Waits until `count` sessions have ended, and returns the accounting records of each.

@@ -9,11 +9,15 @@
 //! The server's State attribute is stored in the half-open SA, so that a new owner can continue. If the owner fails
 //! with a query pending, the peer's retransmission repeats the query. A server that rejects duplicates refuses it, and
 //! the client has to start again.
+//!
+//! A server may take minutes while the user confirms a second factor, so the time of a query does not count towards the
+//! lifetime of the half-open SA. Only the server can cause that delay: a prompt response leaves the peer no extra time.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::datagram::Datagram;
+use crate::limits::RADIUS_UNATTENDED_TIMEOUT_MS_MAX;
 use crate::policy::selection::{Claimed, Claims};
 use crate::policy::{Auth, Connection, Identity, Network, Pool, Radius};
 use crate::radius::{Accept, Access, AccessResponse, Attribute, Granted, SessionInfo};
@@ -78,6 +82,9 @@ pub(in crate::ike) struct Pending {
     datagram: Datagram,
     eap: Eap,
     conversation: RadiusState,
+    sent: Millis,
+    /// The extension of the half-open SA's lifetime before this query.
+    extension_ms: u64,
 }
 
 /// A user authorized by a RADIUS server, with the granted attributes.
@@ -138,7 +145,15 @@ impl Endpoint {
         let (server, access) =
             (conversation.server, Access { session, eap: message, state: conversation.state.clone() });
         let datagram = datagram.reply(Vec::new());
-        half_open.pending = Some(Box::new(Pending { header: *header, datagram, eap, conversation }));
+        let (sent, extension_ms) = (ctx.now, half_open.extension_ms);
+        half_open.pending =
+            Some(Box::new(Pending { header: *header, datagram, eap, conversation, sent, extension_ms }));
+        let servers = if server.is_some() { 1 } else { radius.servers.len() as u64 };
+        self.half_open.extend(ticket.spi, extension_ms.saturating_add(servers * radius.timeout_ms));
+        // The standby's copy would otherwise expire during the wait.
+        if radius.timeout_ms > RADIUS_UNATTENDED_TIMEOUT_MS_MAX {
+            self.half_open.changed(ticket.spi);
+        }
         Ok(Action::QueryRadius(Box::new(RadiusQuery { ticket, radius, server, access })))
     }
 
@@ -161,7 +176,10 @@ impl Endpoint {
     ) -> Result<Action, DropReason> {
         let half_open = self.half_open.get_mut(ticket.spi).ok_or(DropReason::UnknownSpi)?;
         let pending = half_open.pending.take_if(|pending| pending.header.message_id == ticket.message_id);
-        let Pending { header, datagram, eap, conversation } = *pending.ok_or(DropReason::Unsolicited)?;
+        let Pending { header, datagram, eap, conversation, sent, extension_ms } =
+            *pending.ok_or(DropReason::Unsolicited)?;
+        self.half_open.extend(ticket.spi, extension_ms.saturating_add(ctx.now.since(sent)));
+        let half_open = self.half_open.get(ticket.spi).ok_or(DropReason::UnknownSpi)?;
         let reason = match result {
             Ok((server, AccessResponse::Challenge { eap: request, state })) => {
                 match wire::Eap::parse(&request) {

@@ -1,11 +1,11 @@
 //! IKE SAs between IKE_SA_INIT and the end of IKE_AUTH. They are held in memory only, are bounded, and expire after 30
-//! s.
+//! s, not counting the time for which they wait for a RADIUS server.
 //!
 //! Unauthenticated peers create these entries, so they are never written to the log (I11). Each source (an IPv4 address
 //! or an IPv6 /64) has a quota, and a full table evicts the oldest entry of the source with the most entries (RFC
 //! 8019). A retransmitted IKE_SA_INIT is recognized by its sender and the hash of the whole message (CL-26).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use crypto::cipher::{OpenKey, SealKey};
@@ -38,6 +38,8 @@ pub(in crate::ike) struct HalfOpen {
     pub nonce_r: Vec<u8>,
     pub int_auth: IntAuth,
     pub created: Millis,
+    /// Added to the lifetime for RADIUS queries. Changed only by `HalfOpenTable::extend`.
+    pub extension_ms: u64,
     pub announced: Announced,
     /// The length of the longest fragment of the peer's IKE_AUTH, if it was fragmented.
     pub longest: Option<usize>,
@@ -85,9 +87,18 @@ impl HalfOpen {
         self.suite.additional.groups().nth(usize::try_from(done).ok()?)
     }
 
+    fn expiry(&self) -> Millis {
+        self.created.after(lifetime_ms(self.extension_ms))
+    }
+
     pub fn nonces(&self) -> Nonces<'_> {
         Nonces { initiator: &self.nonce_i, responder: &self.nonce_r }
     }
+}
+
+/// Returns the lifetime of a half-open SA with this extension.
+pub(in crate::ike) fn lifetime_ms(extension_ms: u64) -> u64 {
+    limits::HALF_OPEN_MS.saturating_add(extension_ms).min(limits::HALF_OPEN_MS_MAX)
 }
 
 /// Progress after IKE_SA_INIT. Additional key exchanges and EAP take several requests.
@@ -162,6 +173,7 @@ pub(in crate::ike) struct HalfOpenTable {
     by_spi: HashMap<Spi, (HalfOpen, InitKey)>,
     by_init: HashMap<InitKey, Spi>,
     by_age: BTreeMap<(Millis, Spi), ()>,
+    by_expiry: BTreeSet<(Millis, Spi)>,
     /// Entries not yet sent to the standby.
     unsynced: Vec<Spi>,
 }
@@ -246,7 +258,16 @@ impl HalfOpenTable {
         let spi = half_open.spi;
         self.by_init.insert(key, spi);
         self.by_age.insert((half_open.created, spi), ());
+        self.by_expiry.insert((half_open.expiry(), spi));
         self.by_spi.insert(spi, (half_open, key));
+    }
+
+    /// Sets the extension of an entry's lifetime. The entry still counts towards the quotas and can be evicted.
+    pub fn extend(&mut self, spi: Spi, extension_ms: u64) {
+        let Some((half_open, _)) = self.by_spi.get_mut(&spi) else { return };
+        self.by_expiry.remove(&(half_open.expiry(), spi));
+        half_open.extension_ms = extension_ms;
+        self.by_expiry.insert((half_open.expiry(), spi));
     }
 
     /// Evicts the oldest EAP-TLS handshakes, other than that of `spi`, while their total size exceeds the limit.
@@ -279,6 +300,7 @@ impl HalfOpenTable {
         let (half_open, key) = self.by_spi.remove(&spi)?;
         self.by_init.remove(&key);
         self.by_age.remove(&(half_open.created, spi));
+        self.by_expiry.remove(&(half_open.expiry(), spi));
         Some(half_open)
     }
 
@@ -290,9 +312,8 @@ impl HalfOpenTable {
     }
 
     pub fn expire(&mut self, now: Millis) {
-        while let Some((&(created, spi), ())) = self.by_age.first_key_value() {
-            let half_open = &self.by_spi[&spi].0;
-            if now.since(created) < limits::HALF_OPEN_MS || half_open.busy {
+        while let Some(&(expiry, spi)) = self.by_expiry.first() {
+            if now < expiry || self.by_spi[&spi].0.busy {
                 break;
             }
             self.remove(spi);
@@ -300,7 +321,7 @@ impl HalfOpenTable {
     }
 
     pub fn next_expiry(&self) -> Option<Millis> {
-        let (&(created, spi), ()) = self.by_age.first_key_value()?;
-        (!self.by_spi[&spi].0.busy).then(|| created.after(limits::HALF_OPEN_MS))
+        let &(expiry, spi) = self.by_expiry.first()?;
+        (!self.by_spi[&spi].0.busy).then_some(expiry)
     }
 }

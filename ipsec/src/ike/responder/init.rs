@@ -154,6 +154,7 @@ impl Endpoint {
                 nonce_r: nonce_r.0,
                 int_auth: IntAuth::default(),
                 created: ctx.now,
+                extension_ms: 0,
                 announced,
                 longest: None,
                 busy: false,

@@ -3,7 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use ipsec::policy::Radius;
+use ipsec::limits::{RADIUS_TIMEOUT_MS_MAX, RADIUS_UNATTENDED_TIMEOUT_MS_MAX};
+use ipsec::policy::{Dialect, Radius};
 use ipsec::radius::{Attribute, RestrictionPolicy};
 
 use super::Compiler;
@@ -14,8 +15,6 @@ use crate::config::source::RESTRICTIONS_MARKER;
 /// The default authentication port (RFC 2865, 3). Accounting uses the next port.
 const PORT: u16 = 1812;
 const TIMEOUT_MS: u64 = 3_000;
-/// The longest time that a client waits for all servers combined.
-const TIMEOUT_MS_MAX: u64 = 15_000;
 const TIMEOUT_MS_MIN: u64 = 100;
 /// A shorter secret can be guessed offline from a recorded server response.
 const SECRET_OCTETS_ADVISED: usize = 16;
@@ -39,12 +38,14 @@ impl<'a> Compiler<'a> {
                 self.notes.add(warning.help("generate one:  openssl rand -base64 24"));
             }
             let timeout = table.duration_ms("timeout");
-            if let Some(at) =
-                timeout.as_ref().filter(|at| !(TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(&at.value))
-            {
+            let longest = match self.dialect >= Dialect::V2 {
+                true => RADIUS_TIMEOUT_MS_MAX,
+                false => RADIUS_UNATTENDED_TIMEOUT_MS_MAX,
+            };
+            if let Some(at) = timeout.as_ref().filter(|at| !(TIMEOUT_MS_MIN..=longest).contains(&at.value)) {
                 let text = "timeout is out of range";
                 let error = Diagnostic::error(Code::Value, at.span.clone(), text);
-                self.notes.add(error.help("between 100ms and 15s for each server"));
+                self.notes.add(error.help(format!("between 100ms and {}s for each server", longest / 1_000)));
             }
             let accounting = table.flag("accounting");
             let requests = table.flag("requests");

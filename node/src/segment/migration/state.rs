@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crypto::Secret;
 use ipsec::esp::MigratedChild;
-use ipsec::limits::{HALF_OPEN_BEFORE_COOKIE, HALF_OPEN_MS};
+use ipsec::limits::{HALF_OPEN_BEFORE_COOKIE, HALF_OPEN_MS_MAX};
 use ipsec::types::{ChildSpi, Epoch, Millis, Segment};
 
 use crate::datapath::held::Forwarded;
@@ -55,7 +55,7 @@ impl MigrationStore {
     pub fn mirror(&self, segment: Segment, half_open: Secret, now: Millis) {
         let mut inner = self.lock();
         let queue = inner.mirrored.entry(segment).or_default();
-        queue.retain(|(since, _)| now.since(*since) < HALF_OPEN_MS);
+        queue.retain(|(since, _)| now.since(*since) < HALF_OPEN_MS_MAX);
         if queue.len() == MIRRORED_MAX {
             queue.remove(0);
         }
@@ -87,7 +87,7 @@ impl MigrationStore {
         match inner.exact.remove(&segment) {
             Some((of, migrated)) if of == epoch => (migrated, true),
             _ => {
-                let young = mirrored.into_iter().filter(|(since, _)| now.since(*since) < HALF_OPEN_MS);
+                let young = mirrored.into_iter().filter(|(since, _)| now.since(*since) < HALF_OPEN_MS_MAX);
                 let ike = young.map(|(since, it)| (it, now.since(since))).collect();
                 let accounts = accounts.map(|(_, it)| it.into_values().collect()).unwrap_or_default();
                 (MigratedSegment { ike, accounts, ..MigratedSegment::default() }, false)
@@ -156,11 +156,11 @@ mod tests {
         for n in 0..=MIRRORED_MAX {
             store.mirror(SEGMENT, secret(n as u8), Millis(n as u64));
         }
-        let (migrated, exact) = store.take(SEGMENT, Epoch(2), Millis(HALF_OPEN_MS + 2));
+        let (migrated, exact) = store.take(SEGMENT, Epoch(2), Millis(HALF_OPEN_MS_MAX + 2));
         assert!(!exact);
         assert_eq!(
             (migrated.ike.len(), migrated.ike.first()),
-            (MIRRORED_MAX - 2, Some(&(secret(3), HALF_OPEN_MS - 1)))
+            (MIRRORED_MAX - 2, Some(&(secret(3), HALF_OPEN_MS_MAX - 1)))
         );
         assert!(store.take(SEGMENT, Epoch(2), Millis(0)).0.ike.is_empty());
     }

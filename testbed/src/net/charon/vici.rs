@@ -100,7 +100,7 @@ const PACKET_MAX: usize = 16 << 20;
 impl Vici {
     pub fn connect(socket: &Path) -> Result<Vici> {
         let stream = UnixStream::connect(socket).context(socket.display())?;
-        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
         Ok(Vici { stream })
     }
 

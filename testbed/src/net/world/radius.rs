@@ -40,8 +40,20 @@ impl FreeRadius {
         namespace: &Netns,
         dir: &Path,
         ca: &Ca,
+        login: (&str, &str),
+        grants: &[&str],
+    ) -> Result<FreeRadius> {
+        FreeRadius::start_slow(namespace, dir, ca, login, grants, Duration::ZERO)
+    }
+
+    /// Like `start`, but each Access-Accept is held back for `delay`, as for a second factor.
+    pub fn start_slow(
+        namespace: &Netns,
+        dir: &Path,
+        ca: &Ca,
         (user, password): (&str, &str),
         grants: &[&str],
+        delay: Duration,
     ) -> Result<FreeRadius> {
         std::fs::create_dir_all(dir).context(dir.display())?;
         let own = ca.issue(NAME, &[NAME], Key::P256);
@@ -50,7 +62,7 @@ impl FreeRadius {
             grants.join(",\n    ")
         );
         for (name, text) in [
-            ("radiusd.conf", configuration(dir).as_str()),
+            ("radiusd.conf", configuration(dir, delay).as_str()),
             ("dictionary", "$INCLUDE /usr/share/freeradius/dictionary\n"),
             ("users", &users),
             ("own.pem", &own.certificate),
@@ -113,7 +125,9 @@ impl FreeRadius {
 }
 
 /// Returns a configuration that accepts requests from the protected network.
-fn configuration(dir: &Path) -> String {
+fn configuration(dir: &Path, delay: Duration) -> String {
+    let second_factor = if delay.is_zero() { "" } else { "exec" };
+    let delay_s = delay.as_secs();
     let dir = dir.display();
     format!(
         r#"name = freeradius
@@ -122,6 +136,7 @@ libdir = /usr/lib/freeradius
 confdir = {dir}
 logdir = {dir}
 run_dir = {dir}
+max_request_time = 120
 security {{
     reject_delay = 0
     allow_vulnerable_openssl = yes
@@ -149,6 +164,11 @@ modules {{
         }}
     }}
     mschap {{
+    }}
+    exec {{
+        program = "/bin/sleep {delay_s}"
+        wait = yes
+        timeout = 110
     }}
     files {{
         usersfile = {dir}/users
@@ -184,6 +204,7 @@ server default {{
         detail
     }}
     post-auth {{
+        {second_factor}
         Post-Auth-Type REJECT {{
             eap
         }}

@@ -36,6 +36,21 @@ fn radius_section_compiles() {
 }
 
 #[test]
+fn long_timeout_needs_dialect_2() {
+    use ipsec::policy::Dialect::{V1, V2};
+    for (timeout, dialect, expected) in
+        [("15s", V1, Some(15_000)), ("16s", V1, None), ("2m", V2, Some(120_000)), ("121s", V2, None)]
+    {
+        let source = staff(&STAFF.replace("2s", timeout)).with_dialect(dialect);
+        assert_eq!(
+            compile(&source, 1).ok().map(|gateway| gateway.radius[0].timeout_ms),
+            expected,
+            "{timeout}"
+        );
+    }
+}
+
+#[test]
 fn radius_errors_are_reported() {
     let second =
         "[radius.lab]\nservers = \"10.10.0.7\"\nsecret = { file = \"corp.secret\" }\n[connections.staff]";
