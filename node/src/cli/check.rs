@@ -14,7 +14,7 @@ use crate::output::Rows;
 
 #[derive(Debug, Args)]
 pub struct CheckArgs {
-    /// A node.toml, a gateway.toml or a swanctl.conf
+    /// A node.toml, a gateway.toml, a swanctl.conf or an ipsec.conf
     pub file: PathBuf,
     /// The file type, if it cannot be detected
     #[arg(long, value_enum)]

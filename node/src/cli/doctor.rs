@@ -15,13 +15,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::Context;
 use crate::config::NodeConfig;
+use crate::config::node_toml::DEFAULT_PATH;
 use crate::daemon::steering_config;
 use crate::error::{Exit, StartError, UserError};
 use crate::output::Rows;
 use crate::steering::nat;
 use crate::steering::requirements::{self, Requirement};
 
-const DEFAULT_CONFIG: &str = "/etc/pontoon/node.toml";
 const DEFAULT_DATA_DIR: &str = "/var/lib/pontoon";
 /// Number and size of the fdatasync test writes. Each is about as long as a small log entry.
 const SYNC_ROUNDS: usize = 200;
@@ -161,7 +161,7 @@ fn required(name: &'static str, requirement: Requirement) -> Check {
 fn configuration(given: Option<&Path>, checks: &mut Vec<Check>) -> Result<Option<NodeConfig>, UserError> {
     let path = match given {
         Some(path) => path,
-        None if Path::new(DEFAULT_CONFIG).exists() => Path::new(DEFAULT_CONFIG),
+        None if Path::new(DEFAULT_PATH).exists() => Path::new(DEFAULT_PATH),
         None => return Ok(None),
     };
     let (config, report) = super::run::read(path)?;

@@ -14,7 +14,7 @@ use crate::observe::Observe;
 #[derive(Debug, Args)]
 pub struct RunArgs {
     /// The node configuration
-    #[arg(long, value_name = "FILE", default_value = "/etc/pontoon/node.toml")]
+    #[arg(long, value_name = "FILE", default_value = crate::config::node_toml::DEFAULT_PATH)]
     pub config: PathBuf,
     /// Log level: error, warn, info, debug, trace, or per module as in RUST_LOG
     #[arg(long, value_name = "LEVEL", env = "RUST_LOG")]

@@ -3,7 +3,7 @@
 //! ```text
 //!   node.toml ─────────────────────────> NodeConfig       local to this node
 //!   gateway.toml + referenced files ───> GatewaySource ── replicated ──> compile ──> ipsec::policy::Gateway
-//!   swanctl.conf + its directories ──────────^
+//!   swanctl.conf or ipsec.conf ──────────────^
 //! ```
 //!
 //! A `Diagnostic` has a location, a message and a hint. One error never hides another, and a file with an error changes
@@ -16,6 +16,7 @@ pub mod crl_cache;
 pub mod crl_points;
 pub mod diagnostic;
 mod gateway_toml;
+pub mod ipsec_conf;
 mod limits;
 pub mod networks;
 pub mod node_toml;

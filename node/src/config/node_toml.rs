@@ -16,6 +16,7 @@ use crate::api;
 
 const DATA_DIR: &str = "/var/lib/pontoon";
 pub const CONTROL_SOCKET: &str = "/run/pontoon/control.sock";
+pub const DEFAULT_PATH: &str = "/etc/pontoon/node.toml";
 const HTTP: &str = "127.0.0.1:9477";
 const TUN: &str = "pontoon0";
 /// Maximum length of a device name: IFNAMSIZ minus the terminating NUL.

@@ -18,7 +18,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::gateway_toml::examine_at;
-use super::{limits, swanctl};
+use super::{ipsec_conf, limits, swanctl};
 use crate::api;
 use crate::config::url::is_url;
 use crate::error::UserError;
@@ -68,6 +68,9 @@ impl GatewaySource {
     /// Like `load`, for a cluster that stores revisions of `dialect`.
     pub fn load_as(path: &Path, dialect: Dialect) -> Result<Loaded, UserError> {
         let text = read_text(path)?;
+        if ipsec_conf::is_ipsec_conf(path, &text) {
+            return Ok(ipsec_conf::load(path, &text, dialect));
+        }
         if swanctl::is_swanctl(&text) {
             return Ok(swanctl::load(path, text, dialect));
         }
@@ -166,7 +169,8 @@ impl GatewaySource {
             .collect()
     }
 
-    /// Returns the changed keys in alphabetical order. Comments and layout are ignored.
+    /// Returns the changed keys in alphabetical order. Comments and layout are ignored, and so are the file names that
+    /// `config export` had to change.
     pub fn diff(&self, newer: &GatewaySource, key: &Secret) -> Vec<api::ConfigChange> {
         let (mut old, new) = (self.flattened(key), newer.flattened(key));
         let pair = |(key, new)| api::ConfigChange { old: old.remove(&key), key, new: Some(new) };
@@ -244,17 +248,19 @@ fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
 pub fn read_text(path: &Path) -> Result<String, UserError> {
     let read_error = |why: String| UserError::usage(format!("cannot read {}", path.display())).why(why);
     let bytes = read_bounded(path, TEXT_LEN_MAX).map_err(read_error)?;
-    String::from_utf8(bytes).or_else(|error| {
+    let text = String::from_utf8(bytes).or_else(|error| {
         // strongSwan reads bytes, so its files often have comments in another encoding.
         let decoded = swanctl::decode(error.as_bytes());
-        if swanctl::is_swanctl(&decoded) {
+        if swanctl::is_swanctl(&decoded) || ipsec_conf::is_ipsec_conf(path, &decoded) {
             return Ok(decoded);
         }
 
         let line =
             error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|c| **c == b'\n').count() + 1;
         Err(read_error(format!("line {line} is not UTF-8")))
-    })
+    })?;
+    ipsec_conf::refuse_secrets(path, &text)?;
+    Ok(text)
 }
 
 fn read_named(
@@ -308,15 +314,15 @@ fn reason(error: &std::io::Error) -> String {
 }
 
 /// A referenced file and the location of the reference.
-struct FileReference {
-    file: String,
-    span: Range<usize>,
+pub(super) struct FileReference {
+    pub file: String,
+    pub span: Range<usize>,
     /// True if the file should not be readable by other users.
     secret: bool,
     len_max: usize,
 }
 
-fn referenced_files(text: &str) -> Vec<FileReference> {
+pub(super) fn referenced_files(text: &str) -> Vec<FileReference> {
     let mut found = Vec::new();
     let (table, _) = DeTable::parse_recoverable(text);
     for section in ["authorities", "connections"].iter().chain(&SECRET_SECTIONS) {

@@ -25,17 +25,19 @@ use ipsec::policy::Dialect;
 
 use super::diagnostic::{Code, Diagnostic, Report};
 use super::source::{GatewaySource, Loaded};
-use credentials::CredentialDirs;
 use grammar::{Section, Text};
 use write::DaemonSettings;
 
+pub(super) use credentials::CredentialDirs;
 pub use keys::table;
 pub use text::{decode, is_swanctl};
+pub(super) use words::decode_secret;
 
 /// Reads a `swanctl.conf`, its includes, and the certificates, keys and CRLs in the directories next to it.
 pub fn load(path: &Path, text: String, dialect: Dialect) -> Loaded {
     let (text, whole, diagnostics) = grammar::parse(path, text);
-    translate(text, &whole, diagnostics, path.parent().unwrap_or(Path::new("")), dialect)
+    let base = path.parent().unwrap_or(Path::new(""));
+    translate(text, &whole, diagnostics, base, CredentialDirs::of(base), dialect)
 }
 
 /// Translates a tree in the vocabulary of `swanctl.conf` whose spans point into `text`. `diagnostics` are those of its
@@ -45,12 +47,13 @@ pub(super) fn translate(
     whole: &Section,
     mut diagnostics: Vec<Diagnostic>,
     base: &Path,
+    folders: CredentialDirs,
     dialect: Dialect,
 ) -> Loaded {
     keys::check(whole, &mut diagnostics);
     diagnostics.extend(check_not_empty(whole, &text, dialect));
     let daemon = DaemonSettings::find(base, &mut text);
-    let written = write::gateway(whole, &daemon, CredentialDirs::of(base), dialect, &mut diagnostics);
+    let written = write::gateway(whole, &daemon, folders, dialect, &mut diagnostics);
     let mut source = GatewaySource { toml: written.toml, files: written.files }.with_dialect(dialect);
     let (gateway, compiled) = source.complete(base);
     let shown = text::masked(&text.all, [whole, &daemon.root], &diagnostics);
