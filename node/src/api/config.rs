@@ -106,3 +106,27 @@ pub struct ConfigHistory {
     /// Newest first.
     pub revisions: Vec<ConfigRevision>,
 }
+
+/// The result of `config import`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigImported {
+    /// The path of the gateway.toml.
+    pub file: String,
+    /// The files that it references, relative to it.
+    pub files: Vec<String>,
+    /// The settings that were not translated. The file cannot be applied until they are resolved.
+    pub gaps: Vec<String>,
+    pub warnings: usize,
+}
+
+/// The result of `config export`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ConfigExported {
+    pub revision: u64,
+    /// A majority has confirmed that there is no newer revision.
+    pub confirmed: bool,
+    /// The path of the gateway.toml.
+    pub file: String,
+    /// The files that it references, relative to it.
+    pub files: Vec<String>,
+}

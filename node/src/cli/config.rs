@@ -8,9 +8,9 @@ use clap::Subcommand;
 use ipsec::policy::Dialect;
 use serde::de::DeserializeOwned;
 
-use super::Context;
+use super::{Context, config_files};
 use crate::api::{
-    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown,
+    ConfigApplied, ConfigChange, ConfigDiff, ConfigHistory, ConfigImpact, ConfigRevision, ConfigShown, Status,
 };
 use crate::config::GatewaySource;
 use crate::control::Call;
@@ -35,12 +35,12 @@ pub enum ConfigCommand {
     },
     /// Show what applying a file would change
     Diff {
-        /// A gateway.toml or a swanctl.conf
+        /// A gateway.toml, a swanctl.conf or an ipsec.conf
         file: PathBuf,
     },
     /// Apply a file on all nodes
     Apply {
-        /// A gateway.toml or a swanctl.conf
+        /// A gateway.toml, a swanctl.conf or an ipsec.conf
         file: PathBuf,
         /// Comment to store with the revision
         #[arg(long, value_name = "TEXT")]
@@ -55,6 +55,19 @@ pub enum ConfigCommand {
     Rollback {
         /// The revision number, as listed by `config history`
         revision: u64,
+    },
+    /// Translate a swanctl.conf or an ipsec.conf to a gateway.toml; needs no daemon
+    Import {
+        /// A swanctl.conf or an ipsec.conf
+        file: PathBuf,
+        /// The directory for gateway.toml and its files; no existing file is replaced
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Write the current configuration with its files and secrets, ready for `config apply`
+    Export {
+        /// The directory for gateway.toml and its files; no existing file is replaced
+        dir: PathBuf,
     },
 }
 
@@ -75,6 +88,8 @@ pub fn execute(command: ConfigCommand, context: &Context) -> Result<Exit, UserEr
                 slow_call(Call::ConfigApply { source, comment, if_revision }, context)?;
             context.out.document(&applied, applied_text, |applied| change_rows(&applied.changes))?;
         }
+        ConfigCommand::Import { file, out } => config_files::import(&file, &out, context)?,
+        ConfigCommand::Export { dir } => config_files::export(&dir, context)?,
         ConfigCommand::History => {
             let history: ConfigHistory = context.call(Call::ConfigHistory)?;
             context.out.document(&history, history_text, |history| history_rows(&history.revisions))?;
@@ -105,14 +120,18 @@ fn dialect(context: &Context) -> Dialect {
 /// Reads and validates a file. Prints diagnostics to stderr and fails if there is an error.
 fn load(path: &Path, context: &Context) -> Result<WireSource, UserError> {
     let dialect = dialect(context);
-    let loaded = GatewaySource::load_as(path, dialect)?;
+    // Without a daemon, the next call reports the error.
+    let service = || context.call::<Status>(Call::Status).map(|it| it.service_addresses).unwrap_or_default();
+    let loaded = GatewaySource::load_for(path, dialect, service)?;
     let report = &loaded.report;
     if report.has_errors() || !(context.out.quiet || report.diagnostics.is_empty()) {
         context.out.warn(&report.render(context.out.colour_errors));
     }
     if report.has_errors() {
         let error = UserError::usage(format!("{}: {}. Nothing was changed.", report.name, report.summary()));
-        if dialect < Dialect::LATEST && GatewaySource::load(path)?.gateway.is_some() {
+        if dialect < Dialect::LATEST
+            && GatewaySource::load_for(path, Dialect::LATEST, service)?.gateway.is_some()
+        {
             return Err(error.why("the file needs a newer cluster version").hint("pontoon upgrade"));
         }
         return Err(error);

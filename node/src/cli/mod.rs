@@ -10,6 +10,7 @@ mod backup;
 mod check;
 mod completions;
 mod config;
+mod config_files;
 mod doctor;
 mod drain;
 mod events;
@@ -89,7 +90,7 @@ pub struct Global {
     #[arg(hide_possible_values = true)]
     pub output: Format,
     /// Time limit for each reply from the daemon, or for all of `wait` [default: 5s; config apply, rollback: 15s; wait:
-    /// 30s; recover, backup, restore: 60s]
+    /// 30s; recover, backup, restore, config export: 60s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub timeout: Option<Duration>,
     /// Print only results

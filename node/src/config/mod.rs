@@ -20,6 +20,7 @@ pub mod ipsec_conf;
 mod limits;
 pub mod networks;
 pub mod node_toml;
+pub mod portable;
 mod reader;
 pub mod signatures;
 pub(crate) mod source;

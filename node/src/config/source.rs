@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::Read as _;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -67,9 +68,18 @@ impl GatewaySource {
 
     /// Like `load`, for a cluster that stores revisions of `dialect`.
     pub fn load_as(path: &Path, dialect: Dialect) -> Result<Loaded, UserError> {
+        GatewaySource::load_for(path, dialect, Vec::new)
+    }
+
+    /// Like `load_as`. `service_addresses` is called for an `ipsec.conf`, in which either side may be the gateway.
+    pub fn load_for(
+        path: &Path,
+        dialect: Dialect,
+        service_addresses: impl FnOnce() -> Vec<IpAddr>,
+    ) -> Result<Loaded, UserError> {
         let text = read_text(path)?;
         if ipsec_conf::is_ipsec_conf(path, &text) {
-            return Ok(ipsec_conf::load(path, &text, dialect));
+            return Ok(ipsec_conf::load(path, &text, dialect, service_addresses()));
         }
         if swanctl::is_swanctl(&text) {
             return Ok(swanctl::load(path, text, dialect));
@@ -180,6 +190,9 @@ impl GatewaySource {
             old: Some(old),
             new: None,
         }));
+        if let Some(exported) = self.relocated().map(|source| source.flattened(key)) {
+            changes.retain(|change| exported.get(&change.key) != change.new.as_ref());
+        }
         changes.sort_by(|a, b| a.key.cmp(&b.key));
         changes
     }

@@ -15,7 +15,7 @@ use super::wire::{BackupContent, SasPage};
 use crate::api;
 use crate::config::GatewaySource;
 use crate::error::UserError;
-use crate::observe::Events;
+use crate::observe::{Event, Events};
 
 pub type ControlResult<T> = Result<T, UserError>;
 
@@ -32,6 +32,8 @@ pub trait Backend: Send + Sync + 'static {
     ) -> impl Future<Output = ControlResult<SasPage>> + Send;
     /// Returns the ring of past events, which also allows following new ones.
     fn events(&self) -> &Events;
+    /// Logs an event and adds it to `events`.
+    fn emit(&self, event: Event);
 
     /// Creates a cluster with this node as its first member. Repeating the name is a no-op; another name is rejected.
     fn init(&self, name: String) -> impl Future<Output = ControlResult<api::Initialized>> + Send;

@@ -9,9 +9,11 @@ use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
 use super::radius_restrictions;
+use super::wire::ExportContent;
 use crate::api;
 use crate::config::{GatewaySource, compile, rejection_error};
 use crate::error::{Exit, UserError};
+use crate::observe::Event;
 
 /// How long a read waits for a majority to confirm that this node is up to date.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,6 +36,15 @@ pub(super) async fn cluster_version<B: Backend>(backend: &B) -> ControlResult<u3
         is_confirmed(backend).await;
     }
     backend.cluster_version()
+}
+
+/// Returns the current revision with its secrets, and records that they have left the daemon.
+pub(super) async fn export<B: Backend>(backend: &B) -> ControlResult<ExportContent> {
+    let confirmed = is_confirmed(backend).await;
+    let found = backend.config_source(None).await?;
+    let revision = found.about.revision;
+    backend.emit(Event::ConfigExported { revision });
+    Ok(ExportContent { revision, confirmed, source: found.source.into() })
 }
 
 pub(super) async fn show<B: Backend>(backend: &B, revision: Option<u64>) -> ControlResult<api::ConfigShown> {

@@ -200,6 +200,10 @@ impl Backend for Fake {
         self.observe.events()
     }
 
+    fn emit(&self, event: Event) {
+        self.observe.emit(event);
+    }
+
     async fn init(&self, name: String) -> ControlResult<api::Initialized> {
         match name.as_str() {
             "lyon" => Ok(api::Initialized { cluster: name, node: "edge-1".into(), id: 1, created: false }),

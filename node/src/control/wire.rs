@@ -56,6 +56,7 @@ pub enum Call {
     ConfigShow { revision: Option<u64> },
     ConfigDiff { source: WireSource },
     ConfigApply { source: WireSource, comment: Option<String>, if_revision: Option<u64> },
+    ConfigExport,
     ConfigHistory,
     ConfigRollback { revision: u64 },
     Terminate { sa: SaRef },
@@ -112,6 +113,15 @@ pub struct SasPage {
 pub struct WireSource {
     toml: String,
     files: BTreeMap<String, HexSecret>,
+}
+
+/// The reply to `Call::ConfigExport`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ExportContent {
+    pub revision: u64,
+    /// A majority has confirmed that there is no newer revision.
+    pub confirmed: bool,
+    pub source: WireSource,
 }
 
 /// The reply to `Call::Backup`.

@@ -171,6 +171,10 @@ pub enum Event {
         comment: Option<String>,
         rollback_of: Option<u64>,
     },
+    /// `config export` has read a revision with its secrets.
+    ConfigExported {
+        revision: u64,
+    },
     /// A new CRL took effect. `from` is its URL, or the node that supplied it.
     Revocations {
         authority: String,
@@ -250,9 +254,10 @@ impl Event {
             | Event::MemberRemoved { .. }
             | Event::MemberState { .. }
             | Event::Initialized { .. } => "raft",
-            Event::ConfigApplied { .. } | Event::Revocations { .. } | Event::RevocationsFailed { .. } => {
-                "config"
-            }
+            Event::ConfigApplied { .. }
+            | Event::ConfigExported { .. }
+            | Event::Revocations { .. }
+            | Event::RevocationsFailed { .. } => "config",
             Event::HealthRaised { .. } | Event::HealthCleared { .. } => "health",
         }
     }
@@ -283,6 +288,7 @@ impl Event {
             Event::MemberState { up: false, .. } => "member-down",
             Event::Initialized { .. } => "initialized",
             Event::ConfigApplied { .. } => "applied",
+            Event::ConfigExported { .. } => "exported",
             Event::Revocations { .. } => "revocations",
             Event::RevocationsFailed { .. } => "revocations-failed",
             Event::HealthRaised { .. } => "raised",
@@ -409,6 +415,7 @@ impl Event {
                 ("comment", json!(comment)),
                 ("rollback_of", json!(rollback_of)),
             ],
+            Event::ConfigExported { revision } => vec![("revision", json!(revision))],
             Event::Revocations { authority, entries, until, from } => vec![
                 ("authority", json!(authority)),
                 ("entries", json!(entries)),

@@ -41,6 +41,7 @@ mod http_limits;
 mod independent_peers;
 mod init_flood;
 mod initiator;
+mod ipsec_conf;
 mod join_refusals;
 mod lan_pool;
 mod load_balance;
@@ -166,6 +167,7 @@ pub fn all() -> Vec<Scenario> {
         config_enforceable::LIST,
         config_size::LIST,
         config_revokes_access::LIST,
+        ipsec_conf::LIST,
         restore_node::LIST,
         restore_cluster::LIST,
         disasters::LIST,

@@ -102,6 +102,10 @@ impl Backend for Daemon {
         self.observe.events()
     }
 
+    fn emit(&self, event: Event) {
+        self.observe.emit(event);
+    }
+
     async fn init(&self, name: String) -> ControlResult<api::Initialized> {
         let (cluster, created) = self.init_cluster(&name).await?;
         let node = cluster.node();
