@@ -11,6 +11,7 @@ mod children;
 mod clients;
 mod configuration;
 mod connect;
+mod crl_wait;
 mod eap;
 mod eap_tls;
 mod eapol;

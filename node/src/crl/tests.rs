@@ -1,11 +1,12 @@
 //! Tests the fetch schedule and the distribution of CRLs to all nodes.
 
-use crypto::certificate::{Certificate, IssuerId};
-use ipsec::policy::Gateway;
+use crypto::certificate::{Certificate, MissingCrl};
+use ipsec::policy::CrlDiscovery;
 
 use super::*;
 use crate::cluster::rpc::tests::TestNetwork;
 use crate::cluster::time::ClusterClock;
+use crate::config::crl_points::POINTS_MAX;
 use crate::crl::fetch::tests::{ok_response, server};
 
 pub use crate::config::ca::Ca;
@@ -169,5 +170,71 @@ async fn one_node_fetches_crl_for_cluster() {
             "{emitted:?}"
         );
         assert!(emitted[0].contains(&from), "{emitted:?}");
+    }
+}
+
+fn following(ca: &Ca) -> Gateway {
+    let mut discovery = CrlDiscovery::default();
+    discovery.authorities.add(ca.certificate.as_bytes()).unwrap();
+    Gateway { revision: 1, crl_discovery: Some(Arc::new(discovery)), ..Gateway::default() }
+}
+
+fn missing(ca: &Ca, urls: &[&str]) -> MissingCrl {
+    let issuer = certificates(ca).remove(0);
+    MissingCrl {
+        urls: urls.iter().map(|&url| url.to_owned()).collect(),
+        anchor: IssuerId::of(&issuer),
+        issuer,
+    }
+}
+
+/// The node of the last rank fetches at once, for any number of waiting peers, and the leader copies the CRL.
+#[tokio::test(flavor = "multi_thread")]
+async fn named_crl_is_in_force_when_the_wait_ends() {
+    let root = Ca::root("corp");
+    let (url, requests) = server(ok_response(&root.revoke(&[7], VALID_PERIOD)), false).await;
+    let (broken, attempts) = server(ok_response(b"<html>"), false).await;
+    let wire = TestNetwork::default();
+    let [leader, last] = [0, 1].map(|me| {
+        let order = FetchOrder { rank: 9 * me as u32, others: vec![(NodeId(1 - me), "other".to_owned())] };
+        let updater = new_updater(&wire.connect(NodeId(me)), &following(&root), order);
+        let gateway = updater.gateway.clone();
+        tokio::spawn(updater.run());
+        gateway
+    });
+    let (failing, mirrored) = ([missing(&root, &[&broken])], [missing(&root, &[&broken, &url])]);
+    let has_crl =
+        |gateway: &CurrentGateway| !gateway.load().revocations.lists_of(failing[0].anchor).is_empty();
+    let learned = last.crl_cache().learned();
+    learned.fetch(&failing).await;
+    assert!(!has_crl(&last));
+    tokio::join!(learned.fetch(&mirrored), learned.fetch(&mirrored));
+    assert!(has_crl(&last));
+    assert_eq!((requests.lock().unwrap().len(), attempts.lock().unwrap().len()), (1, 1));
+    let copied = async {
+        while !has_crl(&leader) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), copied).await.expect("the leader copies the CRL");
+    assert_eq!(leader.crl_cache().sources(&leader.load()).len(), 1, "only a URL that has worked is shared");
+}
+
+#[test]
+fn learned_points_are_bounded_stored_and_tied_to_their_ca() {
+    let (dir, root) = (tempfile::tempdir().unwrap(), Ca::root("corp"));
+    let (cache, point) = (CrlCache::open(dir.path()), missing(&root, &[]));
+    let url = |number: usize| format!("http://pki.example.org/{number}.crl");
+    for number in 0..=POINTS_MAX {
+        assert_eq!(cache.learned().learn(&url(number), &point.issuer, point.anchor), number < POINTS_MAX);
+    }
+    cache.store(&url(0), &root.revoke(&[7], VALID_PERIOD), &certificates(&root)).unwrap();
+    for (gateway, lists) in
+        [(following(&root), 1), (following(&Ca::root("corp")), 0), (Gateway::default(), 0)]
+    {
+        let restarted = CrlCache::open(dir.path());
+        restarted.restore_points(&gateway);
+        restarted.fill(&gateway);
+        assert_eq!(gateway.revocations.lists_of(point.anchor).len(), lists);
     }
 }

@@ -4,6 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::Scenario;
+use super::certificate_rules::with_remote;
 use super::steps::{certified_gateway, restart_and_rebalance};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
@@ -15,11 +16,18 @@ use crate::net::world::{SERVER, TestEnv, eventually};
 use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "s8-revoked",
-    description: "a fetched CRL: revoked clients lose their tunnels and cannot reconnect, also after a kill",
-    run: revoked,
-}];
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "s8-revoked",
+        description: "a fetched CRL: revoked clients lose their tunnels and cannot reconnect, also after a kill",
+        run: revoked,
+    },
+    Scenario {
+        name: "x7-distribution-point",
+        description: "the CRL that a certificate names: rejection at the first attempt, sharing, a kill, a restart",
+        run: distribution_point,
+    },
+];
 
 const BOB: &str = "bob";
 const PORT: u16 = 8080;
@@ -94,6 +102,54 @@ fn revoked(env: &TestEnv) -> Result {
     // With the distribution point down, the restarted node enforces its stored CRL.
     drop(publisher);
     restart_and_rebalance(&mut bridge.cluster, owner)?;
+    expect_rejected(&bridge)
+}
+
+/// The configuration names only the root. An intermediate CA issues the clients' certificates and the CRL.
+fn distribution_point(env: &TestEnv) -> Result {
+    let root = Ca::root("test");
+    let middle = root.intermediate("clients", |_| {});
+    let gateway = certified_gateway(env, &root, Key::P256)?;
+    let mut bridge = ClusterFixture::loaded(env, ClusterSpec::relaxed(), &gateway, &Settings::default())?;
+    for (name, serial) in [(ALICE, 7_u64), (BOB, 8)] {
+        let mut own = middle.issue_with(name, &[name], Key::P256, |params| {
+            params.serial_number = Some(rcgen::SerialNumber::from(serial));
+            let uris = vec![format!("http://{SERVER}:{PORT}{PATH}")];
+            params.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
+        });
+        own.certificate.push_str(&middle.certificate);
+        let connection = Connection { vips: vec!["0.0.0.0"], ..Connection::client(name) };
+        bridge.client.load(&connection.with_certificate(&own, &root))?;
+    }
+    let mut publisher =
+        CrlPublisher { server: Server::start(&bridge.cluster.server, PORT)?, root: middle, this_update_s: 0 };
+    publisher.publish(&[7])?;
+    expect_rejected(&bridge)?;
+    wait_crl_active(&bridge, 1)?;
+    bridge.cluster.any()?.apply(&with_remote(&gateway, "revocation = \"ifuri\""))?;
+    bridge.client.initiate(BOB)?;
+
+    // The new owner has never seen bob's certificate.
+    let owner = bridge.cluster.owner_of(&bridge.client.only_sa(BOB)?)?;
+    bridge.cluster.kill(owner)?;
+    bridge.cluster.wait_settled()?;
+    publisher.publish(&[7, 8])?;
+    eventually(TIMEOUT, || {
+        ensure!(bridge.cluster.any()?.sas()?.is_empty(), "bob's tunnel remains");
+        Ok(())
+    })?;
+
+    // Under this policy, only a stored CRL can reject alice.
+    bridge.cluster.any()?.apply(&gateway.toml())?;
+    drop(publisher);
+    for edge in bridge.cluster.present() {
+        bridge.cluster.kill(edge)?;
+    }
+    for edge in bridge.cluster.edges() {
+        bridge.cluster.restart(edge)?;
+    }
+    bridge.cluster.wait_ready()?;
+    bridge.cluster.wait_served()?;
     expect_rejected(&bridge)
 }
 

@@ -7,6 +7,7 @@ mod address_change;
 mod alerts;
 mod baseline;
 mod catch_up;
+mod certificate_rules;
 mod certificates;
 mod chaos_runs;
 mod checker_self_test;
@@ -130,6 +131,7 @@ pub fn all() -> Vec<Scenario> {
         eap_tls::LIST,
         radius::LIST,
         crl::LIST,
+        certificate_rules::LIST,
         systemd_service::LIST,
         mobike::LIST,
         initiator::LIST,

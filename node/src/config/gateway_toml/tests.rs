@@ -5,6 +5,7 @@ use ipsec::policy::Ppk;
 use super::*;
 
 pub mod certificates;
+mod containers;
 mod eap_tls;
 mod passwords;
 mod paths;

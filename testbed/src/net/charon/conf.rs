@@ -137,6 +137,8 @@ pub struct Connection {
     pub own: Option<Issued>,
     /// The CA, in PEM, that must have issued the peer's certificate. Replaces the pre-shared key.
     pub ca: Option<String>,
+    /// With `ca`: the value of `auth` for the peer, which may constrain keys and signatures.
+    pub signatures: String,
     /// The name and password for local authentication by EAP-MSCHAPv2.
     pub user: Option<(String, String)>,
     /// The EAP-TLS server to present the certificate to: the gateway itself, or a server behind it.
@@ -175,6 +177,7 @@ impl Connection {
             psk: PSK.to_owned(),
             own: None,
             ca: None,
+            signatures: "pubkey".to_owned(),
             user: None,
             server: None,
             ppk: None,
@@ -301,7 +304,7 @@ impl Connection {
         match &self.ca {
             _ if self.eap_only => Section::new().with("auth", "eap-tls"),
             None => Section::new().with("auth", "psk"),
-            Some(ca) => Section::new().with("auth", "pubkey").with_list("cacerts", [ca.as_str()]),
+            Some(ca) => Section::new().with("auth", &self.signatures).with_list("cacerts", [ca.as_str()]),
         }
     }
 
