@@ -15,13 +15,16 @@ use std::future::Future;
 use std::net::IpAddr;
 use std::process::{self, Command, Output};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use ipsec::policy::Network;
+use ipsec::policy::{Dialect, Network};
+use ipsec::types::Segment;
+use node::config::{GatewaySource, compile};
 use node::io::netlink::{Netlink, ROUTE_PROTOCOL, Via};
 use node::io::{InnerBatch, Inside, TunDevice, TunOptions};
 use node::steering::{
-    Config, Entitled, Mode, Probe, RouteManager, ServiceAddress, Side, Steering, SteeringError,
+    Config, Entitled, Mode, Probe, RouteManager, RoutePlan, ServiceAddress, Side, Steering, SteeringError,
 };
 
 const INSIDE: &str = "PONTOON_TEST_WORLD";
@@ -209,6 +212,48 @@ fn packets_for_clients_come_through_the_inside_service_address_into_the_tun() {
     });
 }
 
+/// More IPv6 leases than one socket can join groups for.
+#[test]
+fn proxy_answers_only_for_owned_leases_while_entitled() {
+    in_test_env("proxy_answers_only_for_owned_leases_while_entitled", async |env| {
+        let _tun = open_tun();
+        // Older kernels have no such limit per namespace, and this value as their default.
+        succeeds("sysctl -qw net.core.optmem_max=20480");
+        let (steering, _) = Steering::up(config()).await.unwrap();
+        let has_lease = Arc::new(AtomicBool::new(true));
+        let entitled = has_lease.clone();
+        let mut proxy = steering.neighbour_proxy(Arc::new(move || entitled.load(Ordering::Relaxed)));
+        proxy.reset();
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        assert!(proxy.is_on_link(ip("10.10.0.200")) && !proxy.is_on_link(ip("192.0.2.200")));
+        proxy.set_owned([Segment(1)].into());
+        for host in 0x1000..0x1400 {
+            proxy.set_lease(ip(&format!("2001:db8:2::{host:x}")), Some(Segment(1))).unwrap();
+        }
+        for (address, segment) in [("10.10.0.200", 1), ("10.10.0.201", 2), ("10.10.0.202", 1)] {
+            proxy.set_lease(ip(address), Some(Segment(segment))).unwrap();
+        }
+        proxy.set_lease(ip("2001:db8:2::1000"), None).unwrap();
+        let groups = text("ip -6 maddress show dev in0");
+        assert!(groups.contains("ff02::1:ff00:13ff") && !groups.contains("ff02::1:ff00:1000"));
+        tokio::spawn(async move { proxy.serve().await });
+
+        let (server, ours) = (env.namespace("s"), mac_of(None, "in0"));
+        for (address, is_entitled, is_answered) in [
+            ("10.10.0.200", true, true),
+            ("2001:db8:2::13ff", true, true),
+            ("10.10.0.201", true, false),
+            ("2001:db8:2::1000", true, false),
+            ("10.10.0.202", false, false),
+        ] {
+            has_lease.store(is_entitled, Ordering::Relaxed);
+            in_background(format!("ip netns exec {server} ping -c 1 -W 2 {address}")).await;
+            let entry = run(&format!("ip -n {server} neigh show {address}"));
+            assert_eq!(entry.contains(&ours), is_answered, "{address}: {entry}");
+        }
+    });
+}
+
 /// Relayed packets must fit the MTU of the link between the nodes.
 //= test CL-39
 #[test]
@@ -279,6 +324,43 @@ fn unsuitable_host_is_reported_with_fix_and_left_unchanged() {
         run("sysctl -qw net.ipv6.conf.all.forwarding=0");
         let error = routes.set(&[network("2001:db8:99::/64")]).await.unwrap_err();
         assert!(error.to_string().contains("net.ipv6.conf.all.forwarding"), "{error}");
+    });
+}
+
+#[test]
+fn outer_and_cluster_packets_bypass_the_routes() {
+    in_test_env("outer_and_cluster_packets_bypass_the_routes", async |_| {
+        let _tun = open_tun();
+        run("ip route add default via 192.0.2.50");
+        run("ip route add default via 2001:db8:1::50");
+        let toml = "version = 1\n[connections.c]\nlocal = { id = 'gw', auth = 'psk' }\nremote = { auth = 'psk' }\n\
+                    children.hosts = { local_ts = ['10.10.0.0/24', '::/0'] }\n\
+                    children.site = { local_ts = ['0.0.0.0/0', '2001:db8:2::/64'], remote_ts = ['172.16.0.0/16', 'fd00::/64'] }";
+        let source =
+            GatewaySource { toml: toml.into(), ..GatewaySource::default() }.with_dialect(Dialect::V2);
+        let ips = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>();
+        let members = ips(&["172.16.0.2", "fd00::2"]);
+        let (_steering, mut routes) = Steering::up(config()).await.unwrap();
+        routes.apply(RoutePlan::of(&compile(&source, 1).unwrap()), members.clone()).await.unwrap();
+        routes.set_peers(members, Some(ips(&["203.0.113.7", "2001:db8:1::50"]).into_iter().collect())).await;
+        for (packet, expected) in [
+            ("172.16.0.7", "dev pontoon0 src 10.10.0.11"),
+            ("172.16.0.7 ipproto udp sport 4500", "via 192.0.2.50"),
+            ("172.16.0.2", "via 192.0.2.50"),
+            ("fd00::7", "src 2001:db8:2::11"),
+            ("fd00::7 ipproto udp sport 500", "via 2001:db8:1::50"),
+            ("fd00::2", "via 2001:db8:1::50"),
+            ("203.0.113.7", "via 192.0.2.50"),
+            ("203.0.113.7 from 10.10.0.11", "dev pontoon0"),
+            ("2001:db8:1::50 from 2001:db8:2::11", "dev pontoon0"),
+            ("2001:db8:1::50 from 2001:db8:1::1 ipproto udp sport 500", "dev out0"),
+        ] {
+            let route = run(&format!("ip route get {packet}"));
+            assert!(route.contains(expected), "{packet}: {route}");
+        }
+        RouteManager::purge().await.unwrap();
+        let left = ["ip -4 rule", "ip -6 rule", "ip route show table all proto 213"].map(run).concat();
+        assert!(!left.contains("lookup 21") && !left.contains("table 21"), "{left}");
     });
 }
 

@@ -151,3 +151,26 @@ fn unconfigured_address_gets_no_reply() {
     assert_eq!(lab.drops, [DropReason::NoConnection]);
     assert_eq!(first[0].local.ip(), CLIENT.parse::<std::net::IpAddr>().unwrap());
 }
+
+#[test]
+fn outer_address_is_a_selector_only_if_it_is_proven_and_not_routed_elsewhere() {
+    for (source, pool, expected) in [
+        (CLIENT, "10.99.0.0/24", Some(1)),
+        (CLIENT, "198.51.100.0/24", Some(0)),
+        ("203.0.113.53", "10.99.0.0/24", None),
+    ] {
+        let mut gateway = Gateway { dialect: Dialect::V2, ..policy() };
+        gateway.connections[0].pools.clear();
+        gateway.pools[0].addresses = vec![net(pool)];
+        let mut lab = Lab::with(gateway);
+        let (mut client, init) = lab.client(Config { ask_ip4: false, ..client_config("anna") });
+        let response = lab.deliver(&init[0]);
+        lab.outside = Some(source.parse().unwrap());
+        for auth in lab.client_handle(&mut client, &response) {
+            lab.deliver(&auth);
+        }
+        let record = lab.records.values().next();
+        assert_eq!(record.map(|record| record.children.len()), expected, "from {source} beside {pool}");
+        assert_eq!(record.is_some_and(|record| record.selects_outer_address()), expected == Some(1));
+    }
+}

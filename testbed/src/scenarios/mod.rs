@@ -66,6 +66,7 @@ mod removed_member;
 mod restore_cluster;
 mod restore_node;
 mod rolling_upgrade;
+mod routing;
 mod runbook;
 mod site_to_site;
 mod spare_voters;
@@ -139,6 +140,7 @@ pub fn all() -> Vec<Scenario> {
         reauth::LIST,
         post_quantum::LIST,
         site_to_site::LIST,
+        routing::LIST,
         independent_peers::LIST,
         checker_self_test::LIST,
         failover_download::LIST,

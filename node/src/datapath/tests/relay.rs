@@ -313,6 +313,44 @@ fn shared_mac_relays_only_aggregates() {
     assert_eq!(socket.take().len(), 2);
 }
 
+#[test]
+fn shared_mac_relays_packets_of_segments_that_are_not_admitted() {
+    let (mut wrong, socket) = wrong_node();
+    wrong.event_loop.core.shared_mac = SharedMacSides { outside: true, inside: true };
+    wrong.directory.set_admitted(|_| false, wrong.clock.now());
+    wrong.run_once();
+    wrong.clock.advance(1_000);
+    let packet = wrong.client_seals(&upstream(100));
+    wrong.nat_t.deliver(peer(), &packet);
+    wrong.inside.deliver(&downstream(100));
+    wrong.run_once();
+    assert_eq!((socket.take().len(), relay_dropped(&wrong, RelayDrop::SeenByAll)), (2, 0));
+}
+
+#[test]
+fn worker_prefers_the_lowest_priority_value_and_only_for_its_routes() {
+    let mut env = TestWorker::serving(1_000);
+    let (spi_in, everything) = (ChildSpi(OURS.0 + 1), vec![net("0.0.0.0", 0)]);
+    let routed =
+        ChildRecord { spi_in, spi_out: ChildSpi(PEERS.0 + 1), remote_ts: everything, ..child(block(100)) };
+    let mut spi_for = |priority, destination| {
+        let routing = ipsec::policy::Routing {
+            routes: Some(vec![net("10.9.0.7", 32).as_network().unwrap()]),
+            priority,
+        };
+        env.execute(vec![WorkerCommand::Install(Box::new(Install {
+            routing,
+            ..install(routed.clone(), path())
+        }))]);
+        let flow = Flow::of(&udp([10, 1, 2, 3], destination, 10, true)).unwrap();
+        let table = &mut env.event_loop.core.table;
+        table.select(&flow).ok().map(|index| table.sealer(index, Millis(0)).unwrap().child().spi_in())
+    };
+    assert_eq!(spi_for(99, [10, 9, 0, 7]), Some(spi_in));
+    assert_eq!(spi_for(101, [10, 9, 0, 7]), Some(OURS));
+    assert_eq!(spi_for(99, [10, 9, 0, 8]), None);
+}
+
 /// An ICMP path MTU update is applied by the SA's owner.
 //= test CL-38
 #[test]

@@ -11,6 +11,10 @@ use crate::support::ca::{Ca, Issued};
 /// The name of each connection's only Child SA.
 pub const CHILD: &str = "net";
 
+/// The plugin settings of `Settings::tunnels_gateway`.
+const BYPASS: &str = "kernel-libipsec {\nallow_peer_ts = yes\n}\nkernel-netlink {\nfwmark = !0x42\n}\n\
+                      socket-default {\nfwmark = 0x42\n}";
+
 /// Global settings of a charon.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -29,6 +33,8 @@ pub struct Settings {
     pub shares_ike_sas: bool,
     /// Reauthenticates by creating the new IKE SA before deleting the old one.
     pub make_before_break: bool,
+    /// Allows the gateway's address in a remote selector, by marking IKE and ESP so that they bypass the tunnel.
+    pub tunnels_gateway: bool,
     /// Runs the strongSwan version from `newer`.
     pub newer: bool,
     pub signatures: Signatures,
@@ -56,6 +62,7 @@ impl Default for Settings {
             passwords: false,
             shares_ike_sas: true,
             make_before_break: false,
+            tunnels_gateway: false,
             newer: false,
             signatures: Signatures::Digital,
         }
@@ -82,6 +89,7 @@ impl Settings {
   port_nat_t = 4500
   install_virtual_ip_on = lo
   plugins {{
+    {bypass}
     vici {{
       socket = unix://{dir}/vici
     }}
@@ -104,6 +112,7 @@ impl Settings {
             certificates = "x509 constraints pubkey pkcs1 pkcs8 pem",
             eap = if self.passwords { "eap-identity eap-mschapv2 eap-tls" } else { "" },
             kernel = "kernel-libipsec kernel-netlink socket-default",
+            bypass = if self.tunnels_gateway { BYPASS } else { "" },
             timeout = self.retransmit_timeout,
             tries = self.retransmit_tries,
             make_before_break = self.make_before_break,
