@@ -30,6 +30,7 @@ mod refusals;
 mod rekey;
 mod rekey_groups;
 mod revocation;
+mod selection;
 mod server;
 mod start;
 mod sync;

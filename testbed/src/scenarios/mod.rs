@@ -68,6 +68,7 @@ mod restore_node;
 mod rolling_upgrade;
 mod routing;
 mod runbook;
+mod same_as_strongswan;
 mod site_to_site;
 mod spare_voters;
 mod start_child;
@@ -130,6 +131,7 @@ pub fn all() -> Vec<Scenario> {
         certificates::LIST,
         eap_mschapv2::LIST,
         eap_tls::LIST,
+        same_as_strongswan::LIST,
         radius::LIST,
         crl::LIST,
         certificate_rules::LIST,

@@ -10,6 +10,7 @@ mod eap_tls;
 mod passwords;
 mod paths;
 mod radius;
+mod selection;
 mod starting;
 
 fn source(toml: &str) -> GatewaySource {
@@ -256,7 +257,7 @@ psk = { file = "empty.psk" }
             "9:35 value: \"pks\" is not a valid value for auth",
             "9:42 unknown-key: unknown key adress in connections.branch.remote",
             "10:11 value: \"aes256gcm16-ecp384\" has no pseudo-random function",
-            "10:33 value: aes192 is not supported yet",
+            "10:33 value: aes192 requires cluster version 2",
             "11:10 reference: [pools.stuff] is not defined",
             "12:10 value: \"sometimes\" is not a valid value for unique",
             "13:10 value: a duration needs a unit",
@@ -290,7 +291,7 @@ fn legacy_profile_is_opt_in_and_warns() {
             "ike = [\"modern\", \"legacy\"]\n[connections.branch.children",
         )
         .replace("remote_ts =", "esp = [\"legacy\", \"aes128gcm16\"]\nremote_ts =");
-    let warning = "this allows SHA-1 and, for IKE, a 1024-bit group: recorded traffic may be decrypted later";
+    let warning = "this allows SHA-1 or a 1024-bit group: recorded traffic may be decrypted later";
     assert_eq!(diagnose(&text), [format!("6:18 weak: {warning}"), format!("9:8 weak: {warning}")]);
     let connection = &compile(&source(&text), 1).unwrap().connections[0];
     assert!(connection.accepts_legacy());

@@ -29,6 +29,8 @@ pub struct Settings {
     pub fragment_size: u32,
     /// Loads the EAP plugins for password authentication, which not every host has.
     pub passwords: bool,
+    /// Fetches the CRLs that certificates name.
+    pub crls: bool,
     /// Reuses an existing IKE SA for an equivalent connection.
     pub shares_ike_sas: bool,
     /// Reauthenticates by creating the new IKE SA before deleting the old one.
@@ -60,6 +62,7 @@ impl Default for Settings {
             dos_protection: true,
             fragment_size: 1_280,
             passwords: false,
+            crls: false,
             shares_ike_sas: true,
             make_before_break: false,
             tunnels_gateway: false,
@@ -75,7 +78,7 @@ impl Settings {
         let level = if self.log_keys { 4 } else { 2 };
         format!(
             "charon {{
-  load = random nonce openssl {certificates} aes sha1 sha2 hmac kdf gcm chapoly curve25519 {kernel} updown {eap} vici
+  load = random nonce openssl {certificates} aes sha1 sha2 hmac kdf gcm chapoly curve25519 {kernel} updown {crls} {eap} vici
   threads = 64
   retransmit_timeout = {timeout}
   retransmit_tries = {tries}
@@ -110,6 +113,7 @@ impl Settings {
 }}
 ",
             certificates = "x509 constraints pubkey pkcs1 pkcs8 pem",
+            crls = if self.crls { "curl revocation" } else { "" },
             eap = if self.passwords { "eap-identity eap-mschapv2 eap-tls" } else { "" },
             kernel = "kernel-libipsec kernel-netlink socket-default",
             bypass = if self.tunnels_gateway { BYPASS } else { "" },

@@ -1,0 +1,136 @@
+//! Tests for identities, selection, pools and secret files, in both dialects.
+
+use crypto::Secret;
+use crypto::mschapv2::PasswordHash;
+use ipsec::policy::IdKind;
+
+use super::certificates::{diagnose, with_all_files};
+use super::*;
+
+const STAFF: &str = r#"version = 1
+[pools.staff]
+addresses = "10.99.0.0/24"
+[connections.staff]
+local  = { id = "gw.example.org", auth = "psk" }
+remote = { id = "*", auth = "psk" }
+pool   = "staff"
+[connections.staff.children.net]
+local_ts = ["10.10.0.0/24"]
+[secrets.all]
+ids = ["*"]
+psk = { file = "branch1.psk" }
+"#;
+const BEST: (&str, &str) = ("version = 1", "version = 1\nselection = \"best\"");
+const CERTIFIED: &str = "auth = \"cert\", cert = \"gw.pem\", key = \"gw.key\"";
+
+fn edited(edits: &[(&str, &str)]) -> GatewaySource {
+    let text = edits.iter().fold(STAFF.to_owned(), |text, (from, to)| text.replacen(from, to, 1));
+    with_all_files(&text).with_dialect(Dialect::V2)
+}
+
+#[test]
+fn new_keys_and_values_need_dialect_2() {
+    for edit in [
+        BEST,
+        ("10.99.0.0/24", "10.99.0.200/24"),
+        ("10.99.0.0/24", "10.99.0.5-10.99.0.9"),
+        ("pool   = \"staff\"", "pool = [\"staff\"]"),
+        ("id = \"gw.example.org\", ", ""),
+        ("[secrets.all]", "[secrets.j]\nids = [\"jürgen\"]\neap = { file = \"alice.pw\" }\n[secrets.all]"),
+    ] {
+        assert_eq!(diagnose(&edited(&[edit])), Vec::<String>::new(), "{edit:?}");
+        assert!(compile(&edited(&[edit]).with_dialect(Dialect::V1), 1).is_err(), "{edit:?}");
+    }
+}
+
+#[test]
+fn mistakes_are_reported() {
+    let remote = |to| ("id = \"*\"", to);
+    for (edits, expected) in [
+        (vec![("10.99.0.0/24", "10.99.0.255/24")], "contains no address to lease"),
+        (vec![("10.99.0.0/24", "10.99.0.9-::1")], "contains no address to lease"),
+        (
+            vec![("\"10.99.0.0/24\"", "[\"10.99.0.9-10.99.1.0\", \"10.99.1.0/24\"]")],
+            "10.99.1.0/24 overlaps pool",
+        ),
+        (vec![("\"10.99.0.0/24\"", "[\"10.99.0.7\", \"10.99.0.0/16\"]")], "10.99.0.0/16 overlaps pool"),
+        (vec![("pool   = \"staff\"", "pool = [\"staff\", \"guests\"]")], "[pools.guests] is not defined"),
+        (vec![("pool   = \"staff\"", "pool = []")], "pool is empty"),
+        (vec![("pool   =", "preference = 4\npool =")], "preference requires selection"),
+        (vec![remote("eap_id = \"anna\"")], "eap_id requires an EAP method"),
+        (vec![BEST, remote("id = \"asn1gn:x\"")], "this identity type is not supported"),
+        (vec![BEST, remote("id = \"branch*\"")], "matches only itself"),
+        (vec![BEST, ("gw.example.org", "10.0.0.0/8")], "the local identity must be exact"),
+        (vec![remote("id = \"10.0.0.0/8\""), ("[\"*\"]", "[\"11.0.0.1\"]")], "no secret matches the peers"),
+        (vec![remote("id = \"anna\""), ("[\"*\"]", "[\"gw.example.org\"]")], "no secret matches the peers"),
+    ] {
+        let messages = diagnose(&edited(&edits));
+        assert!(matches!(&messages[..], [only] if only.contains(expected)), "{expected}: {messages:?}");
+    }
+    let own = edited(&[BEST, remote("id = \"anna\""), ("[\"*\"]", "[\"gw.example.org\"]")]);
+    assert_eq!(diagnose(&own), Vec::<String>::new(), "a secret that names the gateway is for every peer");
+}
+
+#[test]
+fn local_identity_has_a_type_and_a_default() {
+    let local = |text: &str| {
+        let source = edited(&[("id = \"gw.example.org\", auth = \"psk\"", text)]);
+        compile(&source, 1).unwrap().connections.remove(0).local_id
+    };
+    assert_eq!(local("auth = \"psk\""), Identity::ANY);
+    for (id, kind) in [("keyid:gw", IdKind::KeyId), ("gw:1", IdKind::Fqdn), ("O=Example, CN=gw", IdKind::Dn)]
+    {
+        assert_eq!(local(&format!("id = {id:?}, auth = \"psk\"")).kind, kind, "{id}");
+    }
+    assert_eq!(local(CERTIFIED).to_string(), "O=Example, CN=gateway");
+    assert_eq!(local(&format!("id = \"/o = Example/CN=gateway\", {CERTIFIED}")), local(CERTIFIED));
+}
+
+#[test]
+fn pools_lease_exactly_their_ranges() {
+    let entries =
+        r#"["10.99.0.200/24", "10.99.1.255-10.99.3.0", "10.99.4.0", "10.99.5.0/24", "fd00::10/120"]"#;
+    let gateway = compile(&edited(&[("\"10.99.0.0/24\"", entries)]), 1).unwrap();
+    let pool = &gateway.pools[0];
+    let ranges = pool.leasable(true).chain(pool.leasable(false));
+    assert_eq!(
+        ranges.map(|range| format!("{}-{}", range.first, range.last)).collect::<Vec<_>>().join(" "),
+        "10.99.0.200-10.99.0.254 10.99.1.255-10.99.3.0 10.99.4.0-10.99.4.0 10.99.5.1-10.99.5.254 fd00::10-fd00::ff"
+    );
+    let is_routed = |ip: &str| pool.contains(ip.parse().unwrap());
+    assert_eq!(["10.99.0.199", "10.99.0.200", "10.99.2.7"].map(is_routed), [false, true, true]);
+}
+
+#[test]
+fn secret_files_lose_only_a_byte_order_mark_and_one_line_end() {
+    const KEY: &str = "a pre-shared key of some length";
+    let framed = |start: &[u8], end: &[u8]| [start, KEY.as_bytes(), end].concat();
+    let (marked, wide) =
+        (framed(b"\xef\xbb\xbf", b""), KEY.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>());
+    for (dialect, file, secret, warning) in [
+        (Dialect::V2, framed(b"\xef\xbb\xbf", b"\r\n"), framed(b"", b""), None),
+        (Dialect::V1, marked.clone(), marked, Some("a byte order mark")),
+        (Dialect::V2, framed(b"", b" \n"), framed(b"", b" "), Some("trailing white space")),
+        (Dialect::V2, framed(b"", b"\n\n"), framed(b"", b"\n"), Some("trailing white space")),
+        (Dialect::V2, framed(b"\x80", b" "), framed(b"\x80", b" "), None),
+        (Dialect::V2, wide.clone(), wide, Some("UTF-16")),
+    ] {
+        let mut source = edited(&[]).with_dialect(dialect);
+        source.files.insert("branch1.psk".into(), Secret::from(file));
+        assert_eq!(compile(&source, 1).unwrap().secrets[0].psk.as_bytes(), secret);
+        let messages = diagnose(&source);
+        assert_eq!(messages.len(), usize::from(warning.is_some()), "{messages:?}");
+        assert!(warning.is_none_or(|text| messages[0].contains(text)), "{messages:?}");
+    }
+}
+
+#[test]
+fn many_inline_secrets_give_one_warning() {
+    let users: String =
+        (0..3_000).map(|n| format!("[secrets.u{n}]\nids = [\"u{n}@corp.org\"]\neap = \"pw{n}\"\n")).collect();
+    let source = with_all_files(&(STAFF.to_owned() + &users)).with_dialect(Dialect::V2);
+    assert_eq!(diagnose(&source), ["15:1 secret: the secret is stored inline (and 2999 more)"]);
+    let gateway = compile(&source, 1).unwrap();
+    assert_eq!(gateway.password(&Identity::parse("U2500@corp.org")), Some(&PasswordHash::of("pw2500")));
+    assert_eq!(gateway.password(&Identity::parse("u3000@corp.org")), None);
+}
