@@ -86,10 +86,11 @@ fn values_follow_strongswans_vocabulary() {
         ("remote_addrs = 0.0.0.0/0, ::/0", Writes("id = \"peer.example.org\"\n\n")),
         ("local.id =", Writes("local]\nauth = \"psk\"\n\n")),
         ("remote.id = 0.0.0.0", Writes("id = \"*\"")),
-        ("remote.id = keyid:#0102", Writes("id = \"keyid:#0102\"")),
+        ("remote.id = \"keyid:#0102\"", Writes("id = \"keyid:#0102\"")),
         ("remote.id = email:^a.*$", Refused("regular expressions")),
         ("ppk_required = ja", Refused("neither yes nor no")),
         ("pools = p\n}\nsecrets.eap-a@example {\nid = a\nsecret = b", Writes("[secrets.eap-a_example]")),
+        ("}\nsecrets.eap {\nid = a\nsecret = ab#cd", Warns("ends at #")),
         ("pools = dhcp", Refused("addresses from dhcp")),
         ("pools = q\n}\npools.q {\naddrs = 10.98.0.200/24", Writes("[\"10.98.0.200-10.98.0.254\"]")),
     ];
@@ -146,7 +147,7 @@ fn constraints_on_peers_are_kept() {
         ("remote.auth = pubkey\nremote.revocation = Strict", Writes("revocation = \"strict\"")),
         (
             "remote.auth = pubkey\nremote.id =\nremote.certs = gw.pem",
-            Writes("cert = [\"x509/gw.pem\"]\nid = \"CN=gateway"),
+            Writes("cert = [\"x509/gw.pem\"]\nid = \"O=Example, CN=gateway"),
         ),
         ("remote.auth = pubkey\nremote.cacert.file = corp.pem", Writes("authority = \"corp\"")),
         ("remote.auth = pubkey\nlocal.certs =", Writes("cert = \"x509/gw.pem\"")),
@@ -158,6 +159,33 @@ fn constraints_on_peers_are_kept() {
         ("remote.cacerts = corp.pem", Refused("no certificate to check")),
     ];
     check(Dialect::V2, "", &cases.map(|(lines, outcome)| (site(&format!("{CERTS}{lines}")), outcome)));
+}
+
+#[test]
+fn only_cas_with_a_root_admit_peers() {
+    let (corp, labs, other) = (Ca::root("corp"), Ca::root("labs"), Ca::root("other"));
+    let public = Ca::root("public").intermediate("public issuing", |_| {});
+    let own = public.issue("gateway", &["gw.example.org"], Key::P256);
+    let trusted = |lines: &str| {
+        let loaded = loaded(&[
+            ("swanctl.conf", &site(&format!("{CERTS}remote.auth = pubkey\n{lines}"))),
+            ("x509ca/corp.pem", &corp.certificate),
+            ("x509ca/labs.pem", &labs.certificate),
+            ("x509ca/other.pem", &other.certificate),
+            ("x509ca/public.pem", &public.certificate),
+            ("x509/gw.pem", &own.certificate),
+            ("private/gw.key", &own.key),
+        ]);
+        let gateway = loaded.gateway?;
+        let connection = only(&gateway);
+        assert!(matches!(&connection.local_auth, Auth::Certificate(own) if own.chain.len() == 2));
+        let Auth::Certificate(trust) = &connection.remote_auth else { panic!("{connection:?}") };
+        Some(trust.certificates().len())
+    };
+    assert_eq!(trusted(""), Some(3));
+    assert_eq!(trusted("remote.cacerts = corp.pem, labs.pem"), Some(2));
+    assert_eq!(trusted("remote.cacerts = public.pem"), None);
+    assert_eq!(trusted("remote.cacerts = corp.pem, missing.pem"), None);
 }
 
 #[test]

@@ -3,12 +3,18 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use crypto::certificate::Certificate;
+use crypto::container::Contents;
+
 use super::rounds::files_of;
 use super::{Names, Writer, remote_sides};
 use crate::config::diagnostic::Code;
 
 use crate::config::swanctl::grammar::{Section, Value};
 use crate::config::swanctl::words::{list, stem, texts, uses_certificate};
+
+/// The encoded object identifier of the IP address delegation extension (RFC 3779, 2.2.1).
+const ADDRESS_BLOCKS: [u8; 10] = [0x06, 0x08, 0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x01, 0x07];
 
 struct Authority<'a> {
     name: String,
@@ -49,6 +55,9 @@ impl Writer<'_> {
             let text = format!("the CRL {list} was not issued by any configured CA");
             self.refuse(Code::Conflict, &(0..0), text, "put its CA certificate in x509ca");
         }
+        let known: Vec<Certificate> =
+            files.iter().filter_map(|file| self.folders.certificates(file).ok()).flatten().collect();
+        all.retain(|authority| self.is_trusted(authority, &known));
         let mut names = Names::default();
         for Authority { name, file, at, crl_uris } in all {
             let name = names.assign(&name);
@@ -75,5 +84,99 @@ impl Writer<'_> {
             }
             self.authorities.insert(file, name);
         }
+        remote_sides(connections).for_each(|side| self.joined_authority(side, &mut names));
     }
+
+    /// Returns false for a CA that does not lead to a root, such as the public CA of the gateway's own certificate.
+    /// strongSwan accepts no peer from it, whereas every CA in `gateway.toml` is a trust anchor.
+    fn is_trusted(&mut self, Authority { file, at, .. }: &Authority<'_>, known: &[Certificate]) -> bool {
+        // The compiler reports an unreadable file.
+        let Ok(certificates) = self.folders.certificates(file) else { return true };
+        if certificates
+            .iter()
+            .any(|it| it.as_der().windows(ADDRESS_BLOCKS.len()).any(|part| part == ADDRESS_BLOCKS))
+        {
+            let text = format!("the CA {file:?} delegates IP addresses, which are not checked");
+            self.unfaithful(
+                at,
+                text,
+                "use a CA without the extension of RFC 3779, and restrict peers by remote_ts",
+            );
+        }
+        if certificates.len() > 1 && self.folders.bundled_authority(file).is_none() {
+            let text =
+                format!("all certificates in {file:?} are trusted, whereas strongSwan reads only the first");
+            self.warn(at, text, "keep one certificate in each file");
+        }
+        if certificates.iter().any(|certificate| has_root(certificate, known)) {
+            return true;
+        }
+        match self.is_v2() {
+            true => self.warn(
+                at,
+                format!("the CA {file:?} admits no peer, because its root CA is missing"),
+                "if it issues certificates of peers, add the root CA",
+            ),
+            false => self
+                .differs_in_v1(at, &format!("the CA {file:?} admits peers although its root CA is missing")),
+        }
+        !self.is_v2()
+    }
+
+    /// Writes one authority for a side with several `cacerts`, since a connection names only one.
+    fn joined_authority(&mut self, side: &Section, names: &mut Names) {
+        let Some((key, files, at)) = self.authority_files(side) else { return };
+        if self.authorities.contains_key(&key)
+            || !files.iter().all(|file| self.authorities.contains_key(file))
+        {
+            return;
+        }
+        let certificates =
+            files.iter().filter_map(|file| self.folders.certificates(file).ok()).flatten().collect();
+        let name = names.assign(&files.iter().map(|file| stem(file)).collect::<Vec<_>>().join("-or-"));
+        let file = format!("{name}.joined-ca.pem");
+        self.out.table(&["authorities", &name], at);
+        self.out.text("file", &file, at);
+        self.out.files.insert(file, Contents { certificates, key: None }.to_pem());
+        self.authorities.insert(key, name);
+    }
+
+    /// Writes the `authority` of a side that has `cacerts`.
+    pub(super) fn use_authority(&mut self, side: &Section) {
+        let Some((key, _, at)) = self.authority_files(side) else { return };
+        match self.authorities.get(&key) {
+            Some(name) => self.out.text("authority", name, at),
+            None => self.refuse(
+                Code::Reference,
+                at,
+                "a CA in cacerts does not lead to a root CA",
+                "add the root CA",
+            ),
+        }
+    }
+
+    /// Returns the key in `authorities` for a side's `cacerts`, their paths, and their location.
+    fn authority_files<'s>(&self, side: &'s Section) -> Option<(String, Vec<String>, &'s Range<usize>)> {
+        let named = files_of(side, "cacert");
+        let files: Vec<String> = named.iter().map(|(file, _)| self.folders.authority_path(file)).collect();
+        Some((files.join("\n"), files, named.first()?.1))
+    }
+}
+
+/// Follows issuer names through `known` to a self-issued certificate.
+fn has_root(certificate: &Certificate, known: &[Certificate]) -> bool {
+    let mut issuers = vec![&certificate.issuer];
+    let mut next = 0;
+    while let Some(&name) = issuers.get(next) {
+        next += 1;
+        for issuer in known.iter().filter(|it| it.subject == *name) {
+            if issuer.is_self_issued() {
+                return true;
+            }
+            if !issuers.contains(&&issuer.issuer) {
+                issuers.push(&issuer.issuer);
+            }
+        }
+    }
+    false
 }

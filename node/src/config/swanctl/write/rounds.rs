@@ -162,22 +162,7 @@ impl Writer<'_> {
         if let Some(revocation) = side.value("revocation") {
             self.out.text("revocation", &revocation.text.to_ascii_lowercase(), &revocation.span);
         }
-        match files_of(side, "cacert").as_slice() {
-            [] => {}
-            [(file, at)] => {
-                if let Some(name) = self.authorities.get(&self.folders.authority_path(file)) {
-                    self.out.text("authority", name, at);
-                }
-            }
-            [_, (_, at), ..] => {
-                self.refuse(
-                    Code::NotBuilt,
-                    at,
-                    "cacerts supports only one file",
-                    "put the certificates into one file",
-                );
-            }
-        }
+        self.use_authority(side);
         let pinned = files_of(side, "cert");
         let &(first, at) = pinned.first()?;
         if !self.require_v2(at, "a peer's certs") {
