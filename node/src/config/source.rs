@@ -142,7 +142,7 @@ impl GatewaySource {
         let (gateway, found) = examine_at(self, 0, now_s);
         // Report an unreadable file only once.
         let unread: HashSet<Range<usize>> =
-            diagnostics.iter().map(|diagnostic| diagnostic.span.clone()).collect();
+            diagnostics.iter().filter(|it| it.is_error()).map(|it| it.span.clone()).collect();
         diagnostics.extend(
             found
                 .into_iter()
