@@ -390,15 +390,13 @@ fn lines_with_secrets(text: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut start = 0;
     for line in text.split_inclusive('\n') {
-        for key in SECRET_KEYS {
-            for (at, _) in line.match_indices(key) {
-                let behind = line[at + key.len()..].trim_start_matches(['"', '\'', ' ', '\t']);
-                let Some(value) = behind.strip_prefix('=').map(str::trim_start) else { continue };
-                if value.starts_with(['"', '\'']) {
-                    found.push(start + line.len() - value.len()..start + line.len());
-                }
-            }
-        }
+        let mut assignments =
+            line.match_indices('=').map(|(at, _)| (&line[..at], line[at + 1..].trim_start()));
+        let secret = assignments.find(|(before, value)| {
+            let key = before.trim_end_matches(['"', '\'', ' ', '\t']);
+            SECRET_KEYS.iter().any(|secret| key.ends_with(secret)) && value.starts_with(['"', '\''])
+        });
+        found.extend(secret.map(|(_, value)| start + line.len() - value.len()..start + line.len()));
         start += line.len();
     }
     found

@@ -53,8 +53,9 @@ pub fn is_ipsec_conf(path: &Path, text: &str) -> bool {
 pub fn refuse_secrets(path: &Path, text: &str) -> Result<(), UserError> {
     let is_named = path.file_name().is_some_and(|name| name.to_string_lossy().contains(".secrets"));
     let has_entry = |line: &str| secrets::secret_start(line).is_some_and(|at| !line[..at].contains(" = "));
-    let is_secrets = (is_named || statements(text).any(has_entry))
-        && !statements(text).any(|line| line.starts_with('[') || line.ends_with('{') && !has_entry(line))
+    let is_secrets = !statements(text)
+        .any(|line| line.starts_with('[') || line.ends_with('{') && !has_entry(line))
+        && (is_named || statements(text).any(has_entry))
         && !is_ipsec_conf(path, text)
         && !DeTable::parse(text).is_ok_and(|table| table.get_ref().get("version").is_some());
     if !is_secrets {
