@@ -33,7 +33,8 @@ use crate::observe::{Event, rfc3339};
 
 /// Time allowed for live nodes to enforce a committed revision.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Additional time for each MiB of the revision, which every node must compile.
+/// Additional time for each MiB of the new revision, which every node must compile, or of the previous one, whose
+/// routes it must remove.
 const ENFORCE_TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
 /// Timeout and concurrency limit for terminating revoked tunnels on nodes of an older release.
@@ -54,7 +55,8 @@ impl Daemon {
             return Err(UserError::failed(format!("the active revision is {current}, not {wanted}"))
                 .hint("pontoon config diff   (shows what has changed)"));
         }
-        let timeout = ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (source.size() >> 20) as u32;
+        let replaced = cluster.state().configuration().map_or(0, |configuration| configuration.toml.len());
+        let timeout = ENFORCE_TIMEOUT + ENFORCE_TIMEOUT_PER_MIB * (source.size().max(replaced) >> 20) as u32;
         let configure = Configure {
             expected_revision: current,
             toml: source.toml,
