@@ -35,6 +35,8 @@ const VERSION: u32 = 1;
 const HEADER_LEN_MAX: usize = 1 << 20;
 /// The number of state bytes in one piece.
 const PIECE_LEN: usize = 64 * 1024;
+/// The most bytes that are written without a flush. A flush of the log queues behind them on the same disk.
+const UNFLUSHED_LEN_MAX: usize = 1 << 20;
 const PREFIX: &str = "snap-";
 const UNFINISHED: &str = ".tmp";
 
@@ -132,9 +134,10 @@ impl Snapshots {
         let written = (|| {
             let file = File::options().read(true).write(true).create(true).truncate(true).open(unfinished)?;
             let (header, seal) = self.header(meta);
-            let mut out = PieceWriter::begin(BufWriter::new(file), &header, &seal)?;
+            let mut out =
+                PieceWriter::begin(BufWriter::new(FlushingFile { file, unflushed: 0 }), &header, &seal)?;
             write(&mut out)?;
-            let file = out.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
+            let file = out.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.file;
             Ok((file, seal))
         })();
         written.map_err(StoreError::io("write the snapshot", unfinished))
@@ -348,6 +351,26 @@ impl<W: Write> Write for PieceWriter<'_, W> {
     /// Nothing to do: pieces are of fixed length, and `finish` writes the last one.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// A file that is flushed to the disk after every `UNFLUSHED_LEN_MAX` bytes.
+struct FlushingFile {
+    file: File,
+    unflushed: usize,
+}
+
+impl Write for FlushingFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unflushed >= UNFLUSHED_LEN_MAX {
+            self.file.sync_data()?;
+            self.unflushed = 0;
+        }
+        self.file.write(bytes).inspect(|len| self.unflushed += len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
     }
 }
 

@@ -17,7 +17,7 @@ use super::error::StoreError;
 use super::{Bounds, Entry, LogId};
 
 /// The total size of the entries kept in memory, in bytes.
-const TAIL_LEN_MAX: usize = 16 << 20;
+const TAIL_LEN_MAX: usize = 4 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Tail {
