@@ -2,7 +2,8 @@
 //!
 //! An assignment gives every Child SA of its segments a new block. Copying those records while the entry is applied
 //! would delay a takeover by microseconds per SA, on every node. The copy is therefore made when the record is first
-//! read. It depends only on the previous version and the epoch, so no reader can tell the difference.
+//! read. It depends only on the previous version and the epoch, so no reader can tell the difference. A node that does
+//! not own a segment seldom reads its records, so several assignments may be pending.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -11,13 +12,24 @@ use ipsec::types::Epoch;
 
 use super::blocks;
 
+/// The most assignments that are deferred for one record.
+const PENDING_MAX: usize = 7;
+
 #[derive(Debug)]
 pub(super) struct StoredRecord {
     record: OnceLock<Arc<IkeRecord>>,
-    /// The previous version and the new epoch, until `record` is computed from them.
-    renewal: Mutex<Option<(Arc<StoredRecord>, Epoch)>>,
+    /// Set until `record` is computed from it.
+    renewal: Mutex<Option<Box<Renewal>>>,
     /// The record's contribution to the state digest.
     pub hash: OnceLock<[u8; 32]>,
+}
+
+/// An earlier version, and the epochs that have started since.
+#[derive(Clone, Debug)]
+struct Renewal {
+    base: Arc<StoredRecord>,
+    epochs: [Epoch; PENDING_MAX],
+    len: usize,
 }
 
 impl StoredRecord {
@@ -29,18 +41,25 @@ impl StoredRecord {
 
     /// Returns the version that follows `previous` at the start of `epoch`.
     pub fn renewed(previous: Arc<StoredRecord>, epoch: Epoch) -> Arc<StoredRecord> {
-        // Computing the previous version now keeps chains of versions from forming.
-        previous.get();
-        let renewal = Mutex::new(Some((previous, epoch)));
+        let pending = previous.renewal.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut renewal = pending.filter(|pending| pending.len < PENDING_MAX).unwrap_or_else(|| {
+            // Computing the previous version now keeps chains of versions from forming.
+            previous.get();
+            Box::new(Renewal { base: previous, epochs: [epoch; PENDING_MAX], len: 0 })
+        });
+        renewal.epochs[renewal.len] = epoch;
+        renewal.len += 1;
+        let renewal = Mutex::new(Some(renewal));
         Arc::new(StoredRecord { record: OnceLock::new(), renewal, hash: OnceLock::new() })
     }
 
     pub fn get(&self) -> &Arc<IkeRecord> {
         self.record.get_or_init(|| {
             let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let (previous, epoch) = renewal.expect("a record without a value has a previous version");
-            let mut record = IkeRecord::clone(previous.get());
-            blocks::renew(&mut record, epoch);
+            let Renewal { base, epochs, len } =
+                *renewal.expect("a record without a value has a previous version");
+            let mut record = IkeRecord::clone(base.get());
+            epochs[..len].iter().for_each(|&epoch| blocks::renew(&mut record, epoch));
             Arc::new(record)
         })
     }

@@ -239,14 +239,14 @@ fn renewed_blocks_do_not_depend_on_when_records_are_read() {
     let mut world = alice_and_bob();
     let (mut unread, before) = (world.state.clone(), world.state.clone());
     let block = |state: &State| state.record(ALICE).expect("established").children[0].block;
-    for epoch in 1..4 {
+    for epoch in 1..20 {
         let command = assign(vec![(SEG, Epoch(epoch))], A, RUN_A);
         world.apply_ok(command.clone());
         unread.apply(world.index, &command);
     }
     assert!(unread.snapshot().eq(world.state.snapshot()));
-    assert_eq!((block(&before).epoch, block(&unread).epoch), (Epoch(1), Epoch(4)));
-    assert_eq!(block(&unread).first.0, block(&before).last.0 + 2 * ipsec::limits::first_block() + 1);
+    assert_eq!((block(&before).epoch, block(&unread).epoch), (Epoch(1), Epoch(20)));
+    assert_eq!(block(&unread).first.0, block(&before).last.0 + 18 * ipsec::limits::first_block() + 1);
     let mut snapshot = Vec::new();
     unread.encode_snapshot(&mut snapshot).expect("a vector takes any write");
     let decoded = State::decode_snapshot(&mut &snapshot[..]).expect("the snapshot is valid");
