@@ -82,6 +82,13 @@ pub const STRAY_REPLIES_PER_SECOND: u32 = 4;
 /// Messages per IKE SA that may wait for a pending commit: one request and one response.
 pub const WAITING_PER_IKE_SA: usize = 2;
 
+/// The average time between two liveness checks of one segment, and the checks that it may send at once. Each takes
+/// two commits, so 100,000 idle tunnels would otherwise saturate the log.
+pub const LIVENESS_SPACING_MS: u64 = 500;
+pub const LIVENESS_BURST: u64 = 16;
+/// How often one liveness check may be postponed for that limit, each time by at most its `dpd` interval.
+pub const LIVENESS_DEFERRALS_MAX: u8 = 7;
+
 /// The retransmission schedule: first interval, backoff in percent, and tries. About 60 s in total.
 pub const RETRANSMIT_FIRST_MS: u64 = 1_000;
 pub const RETRANSMIT_PERCENT: u64 = 180;
@@ -147,6 +154,8 @@ pub const FOLLOW_UP_MS: u64 = 20_000;
 pub mod recovery {
     /// IKE SAs of one segment that wait for a commit or a first response at the same time.
     pub const CONCURRENT_MAX: usize = 4;
+    /// No further peer is probed while this many recoveries of a segment are in progress or wait for their turn.
+    pub const BACKLOG_MAX: usize = 2 * CONCURRENT_MAX;
     /// Message IDs that the first rounds of probes cover. The last one is about 34 hours of DPD every 30 s.
     pub const WIDTHS: [u32; 4] = [2, 32, 256, 4_096];
     /// The longest pause between two rounds.

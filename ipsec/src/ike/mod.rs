@@ -229,6 +229,8 @@ pub struct Endpoint {
     unadmitted: Unadmitted,
     recovery: Recovery,
     keepalives: Keepalives,
+    /// The rate limit of liveness checks: each advances this time by `LIVENESS_SPACING_MS`.
+    liveness_booked_until: Millis,
     /// (second, replies sent in it): the rate limit for unprotected notifies.
     stray_replies: (u64, u32),
 }
@@ -247,6 +249,7 @@ impl Endpoint {
             unadmitted: Unadmitted::default(),
             recovery: Recovery::default(),
             keepalives: Keepalives::default(),
+            liveness_booked_until: Millis(0),
             stray_replies: (0, 0),
         };
         for record in ctx.view.records() {
@@ -402,6 +405,7 @@ impl Endpoint {
         if !self.sas.contains_key(&spi) {
             self.load_sa(&record, ctx);
         }
+        self.recovery.start(&record, ctx);
         let Some(sa) = self.sas.get_mut(&spi) else { return false };
         match command {
             SaCommand::TerminateChild(_, child) | SaCommand::RekeyChild(_, child)

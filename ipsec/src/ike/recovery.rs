@@ -7,16 +7,17 @@
 //! ```
 //!
 //! This file schedules the work of one segment. Probes share one rate limit, and at most `CONCURRENT_MAX` SAs wait for a commit or for
-//! a first response, so that silent peers delay no other peer's rekey. Only the records are replicated: a new owner starts
+//! a first response, so that silent peers delay no other peer's rekey. The others wait in a queue, without a timeout, for as long as
+//! `BACKLOG_MAX` peers have answered: more probes would only crowd out the rekeys. Only the records are replicated: a new owner starts
 //! again from them.
 
 mod children;
 mod ike_sa;
 mod probe;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits::recovery::{CONCURRENT_MAX, MOVE_PAUSE_MS};
+use crate::limits::recovery::{BACKLOG_MAX, CONCURRENT_MAX, MOVE_PAUSE_MS};
 use crate::record::IkeRecord;
 use crate::types::{Millis, Spi};
 
@@ -27,6 +28,8 @@ use ike_sa::StaleIke;
 /// The unfinished recoveries of one segment.
 #[derive(Default)]
 pub(super) struct Recovery {
+    /// The stale IKE SAs that have not been probed yet, each with `Task::silent`.
+    queue: BTreeSet<(bool, Spi)>,
     ike: BTreeMap<Spi, StaleIke>,
     /// Keyed by the new IKE SA that has inherited them.
     children: BTreeMap<Spi, StaleChildren>,
@@ -57,14 +60,33 @@ struct Task {
 impl Recovery {
     /// Updates the recovery state from the current record.
     pub fn track(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
-        if ctx.view.is_stale_ike(record.spi) {
-            self.ike.entry(record.spi).or_insert_with(|| StaleIke::new(record, ctx)).update(record, ctx.now);
-        } else if children::next_stale(record, ctx).is_some() {
-            self.children.entry(record.spi).or_default();
+        if !ctx.view.is_stale_ike(record.spi) {
+            if children::next_stale(record, ctx).is_some() {
+                self.children.entry(record.spi).or_default();
+            }
+        } else if let Some(stale) = self.ike.get_mut(&record.spi) {
+            stale.update(record, ctx.now);
+        } else {
+            self.queue.insert((!self.queue.contains(&(false, record.spi)), record.spi));
+            if !StaleIke::is_recoverable(record, ctx) {
+                self.start(record, ctx);
+            }
+        }
+    }
+
+    /// Takes an IKE SA out of the queue, if it is there, and starts its timeouts.
+    pub fn start(&mut self, record: &IkeRecord, ctx: &Context<'_>) {
+        let peer_active = self.queue.remove(&(false, record.spi));
+        if (peer_active || self.queue.remove(&(true, record.spi))) && ctx.view.is_stale_ike(record.spi) {
+            let mut stale = StaleIke::new(record, peer_active, ctx);
+            stale.update(record, ctx.now);
+            self.ike.insert(record.spi, stale);
         }
     }
 
     pub fn forget(&mut self, spi: Spi) {
+        self.queue.remove(&(false, spi));
+        self.queue.remove(&(true, spi));
         self.ike.remove(&spi);
         self.children.remove(&spi);
     }
@@ -76,6 +98,8 @@ impl Endpoint {
     pub fn prioritize_recovery(&mut self, spi: Spi, ctx: &Context<'_>) {
         if let Some(stale) = self.recovery.ike.get_mut(&spi) {
             stale.mark_peer_active(ctx.now);
+        } else if self.recovery.queue.remove(&(true, spi)) {
+            self.recovery.queue.insert((false, spi));
         }
     }
 
@@ -101,6 +125,11 @@ impl Endpoint {
                 self.refresh(spi, ctx);
                 continue;
             };
+            if !self.recovery.ike.contains_key(&spi) && kind == TaskKind::Probe {
+                // The queue goes before the later rounds of those that have not answered.
+                self.recovery.ike.values_mut().for_each(|stale| stale.extend_search(ctx.now));
+                self.recovery.start(&record, ctx);
+            }
             self.recovery.track(&record, ctx);
             let verdict = match kind {
                 TaskKind::ReplaceChild => self.replace_stale_child(&record, ctx),
@@ -133,11 +162,18 @@ impl Endpoint {
             self.recovery.children.iter().filter_map(|(&spi, stale)| Some((spi, stale, self.sas.get(&spi)?)));
         let active = ike.clone().filter(|(_, stale, sa)| sa.busy || stale.awaits_first_response()).count()
             + new_sas.clone().filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response()).count();
-        let of_ike = ike.filter(|(.., sa)| !sa.busy).flat_map(|(spi, stale, sa)| {
-            let task = move |kind, at| Task { kind, silent: !stale.peer_active, at, spi };
-            let probe = stale.probe_at().map(|at| task(TaskKind::Probe, at));
-            probe.into_iter().chain([task(TaskKind::Commit, stale.commit_at(&sa.timers))])
+        let waiting = ike.clone().filter(|(_, stale, sa)| !sa.busy && stale.has_answered()).count()
+            + new_sas.clone().filter(|(.., sa)| !sa.busy && sa.timers.is_idle()).count();
+        let may_search = active + waiting < BACKLOG_MAX;
+        let of_ike = ike.filter(|(.., sa)| !sa.busy).flat_map(move |(spi, stale, sa)| {
+            let silent = !stale.peer_active && stale.is_searching();
+            let task = move |kind, at| Task { kind, silent, at, spi };
+            let probe = stale.probe_at().filter(|_| may_search || !stale.is_searching());
+            let commit = task(TaskKind::Commit, stale.commit_at(&sa.timers));
+            probe.map(|at| task(TaskKind::Probe, at)).into_iter().chain([commit])
         });
+        let first = self.recovery.queue.first().filter(|_| may_search);
+        let first = first.map(|&(silent, spi)| Task { kind: TaskKind::Probe, silent, at: Millis(0), spi });
         let of_children =
             new_sas.filter(|(.., sa)| !sa.busy && sa.timers.is_idle()).map(|(spi, stale, _)| Task {
                 kind: TaskKind::ReplaceChild,
@@ -145,7 +181,10 @@ impl Endpoint {
                 at: stale.not_before,
                 spi,
             });
-        of_ike.chain(of_children).filter(move |task| task.kind == TaskKind::Probe || active < CONCURRENT_MAX)
+        of_ike
+            .chain(of_children)
+            .chain(first)
+            .filter(move |task| task.kind == TaskKind::Probe || active < CONCURRENT_MAX)
     }
 }
 

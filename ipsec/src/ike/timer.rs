@@ -26,6 +26,9 @@ use super::{Context, SaCommand, mobike};
 pub(super) struct Timers {
     /// The last time at which the peer was known to be alive.
     pub last_activity: Millis,
+    /// No liveness check is sent before this time, which has been postponed `liveness_deferrals` times in a row.
+    pub liveness_not_before: Millis,
+    pub liveness_deferrals: u8,
     pub retransmit: Option<Retransmit>,
     pub ike: Lifetime,
     /// The end of the user's RADIUS session or of the authentication lifetime, whichever comes first.
@@ -89,6 +92,8 @@ impl Timers {
         let age_ms = ctx.utc.since(record.established_at);
         let mut timers = Timers {
             last_activity: ctx.now,
+            liveness_not_before: Millis(0),
+            liveness_deferrals: 0,
             retransmit: None,
             ike: Lifetime::new(rekey_ms, age_ms, false, ctx),
             end: None,
@@ -233,7 +238,7 @@ impl Timers {
             return Millis(0);
         }
         let dpd_ms = connection.map_or(0, |connection| connection.dpd_ms);
-        let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms));
+        let liveness = (dpd_ms > 0).then(|| self.last_activity.after(dpd_ms).max(self.liveness_not_before));
         let children = self.children.values().filter_map(|lifetime| lifetime.next());
         let others = [self.ike.next(), end, self.follow_up, liveness];
         children.chain(others.into_iter().flatten()).min().unwrap_or(Millis(u64::MAX))

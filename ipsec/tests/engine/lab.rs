@@ -105,7 +105,8 @@ impl View for LabView<'_> {
         let accepted: BTreeSet<IpAddr> =
             self.records.values().flat_map(|record| record.inner_addresses.clone()).collect();
         let network = pool.addresses.iter().find(|network| network.address.is_ipv4() == v4)?;
-        let all = (1..=6u8).map(|host| match network.address {
+        // The default pools are limited to six addresses, so that a test can fill them.
+        let all = (1..=if network.prefix < 24 { 250 } else { 6u8 }).map(|host| match network.address {
             IpAddr::V4(ip) => IpAddr::from((u32::from(ip) + u32::from(host)).to_be_bytes()),
             IpAddr::V6(ip) => IpAddr::from((u128::from(ip) + u128::from(host)).to_be_bytes()),
         });

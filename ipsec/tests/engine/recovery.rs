@@ -10,8 +10,9 @@ use ipsec::client::{self, Client, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, Event, SaCommand};
 use ipsec::limits::recovery::{
-    CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, TIMEOUT_MS,
+    BACKLOG_MAX, CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, TIMEOUT_MS,
 };
+use ipsec::limits::{LIVENESS_BURST, LIVENESS_DEFERRALS_MAX};
 use ipsec::policy::Start;
 use ipsec::record::{CloseReason, IkeRecord, Path, Phase};
 use ipsec::types::{Epoch, Millis, Spi};
@@ -389,6 +390,55 @@ fn commits_are_bounded_and_active_peers_go_first() {
         requests.extend(lab.sleep(0));
     }
     assert_eq!(lab.events.iter().filter(|event| matches!(event, Event::Recovered { .. })).count(), 6);
+}
+
+/// Lets `millis` pass, and exchanges all resulting messages with the clients. Returns the gateway's first ones.
+fn serve(lab: &mut Lab, clients: &mut [Client], millis: u64) -> Vec<Datagram> {
+    let first = lab.sleep(millis);
+    let mut requests = first.clone();
+    while !requests.is_empty() {
+        let responses: Vec<Datagram> =
+            clients.iter_mut().flat_map(|it| lab.client_handle(it, &requests)).collect();
+        requests = responses.iter().flat_map(|response| lab.deliver(response)).collect();
+        requests.extend(lab.sleep(0));
+    }
+    first
+}
+
+#[test]
+fn slow_commits_stop_the_probes_and_cause_no_timeout() {
+    let mut lab = Lab::new();
+    lab.gateway.pools[0].addresses[0].prefix = 16;
+    let mut clients: Vec<Client> =
+        (0..20).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let backup = back_up(&mut lab);
+    restore(&mut lab, &backup);
+    lab.hold = true;
+    let probes: usize = (0..100).map(|_| serve(&mut lab, &mut clients, 2 * PROBE_INTERVAL_MS).len()).sum();
+    assert_eq!(probes, 2 * BACKLOG_MAX);
+    assert!(lab.sleep(2 * TIMEOUT_MS).is_empty());
+
+    lab.hold = false;
+    std::mem::take(&mut lab.held).into_iter().for_each(|it| drop(lab.commit(it).unwrap()));
+    (0..100).for_each(|_| drop(serve(&mut lab, &mut clients, 100)));
+    assert_eq!(failures(&lab), [""; 0]);
+    assert_eq!(lab.events.iter().filter(|event| matches!(event, Event::Recovered { .. })).count(), 20);
+}
+
+#[test]
+fn liveness_checks_that_a_takeover_makes_due_together_are_spread() {
+    const CLIENTS: usize = 60;
+    let mut lab = Lab::new();
+    let mut clients: Vec<Client> =
+        (0..CLIENTS).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    lab.take_over();
+    let mut checks = serve(&mut lab, &mut clients, DPD_MS);
+    assert_eq!(checks.len() as u64, LIVENESS_BURST);
+    for _ in 0..u64::from(LIVENESS_DEFERRALS_MAX) * DPD_MS / 1_000 {
+        checks.extend(serve(&mut lab, &mut clients, 1_000));
+    }
+    let checked = checks.iter().map(|check| Header::peek(&check.octets).unwrap().sender_spi());
+    assert_eq!(checked.collect::<std::collections::BTreeSet<_>>().len(), CLIENTS);
 }
 
 fn connected_sites() -> Sites {

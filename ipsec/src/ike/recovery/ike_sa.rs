@@ -51,7 +51,14 @@ pub(super) struct StaleIke {
 }
 
 impl StaleIke {
-    pub fn new(record: &IkeRecord, ctx: &Context<'_>) -> StaleIke {
+    /// Returns false if the IKE SA can only be deleted.
+    pub fn is_recoverable(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+        record.phase == Phase::Established
+            && ctx.gateway.connection(&record.connection).is_some()
+            && next_stale(record, ctx).is_some()
+    }
+
+    pub fn new(record: &IkeRecord, peer_active: bool, ctx: &Context<'_>) -> StaleIke {
         // A connection that we initiate can wait for the network with IKE_SA_INIT instead.
         let connection = ctx.gateway.connection(&record.connection);
         let timeout_ms = match connection {
@@ -63,7 +70,7 @@ impl StaleIke {
         // An outstanding request may never have arrived.
         let floor = record.outstanding.as_ref().map_or(record.next_request, |it| it.message_id);
         StaleIke {
-            peer_active: false,
+            peer_active,
             search: Search::new(floor, ctx.now),
             first_own: record.next_request,
             request: None,
@@ -114,6 +121,23 @@ impl StaleIke {
         self.search.awaits_first_response()
     }
 
+    /// Returns true if the peer has answered a probe, and the next request is due.
+    pub fn has_answered(&self) -> bool {
+        self.search.found
+    }
+
+    /// Returns true while probes look for the message ID of the first request.
+    pub fn is_searching(&self) -> bool {
+        !self.ending && self.request.is_none() && !self.search.found
+    }
+
+    /// Keeps a search from timing out while other SAs take its turns.
+    pub fn extend_search(&mut self, now: Millis) {
+        if self.is_searching() {
+            self.deadline = self.deadline.max(now.after(REQUEST_TIMEOUT_MS.min(self.timeout_ms)));
+        }
+    }
+
     pub fn probe_at(&self) -> Option<Millis> {
         (!self.search.found).then_some(self.search.at)
     }
@@ -142,14 +166,15 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> Result<Action, DropReason> {
         let sa = self.sas.get(&record.spi).ok_or(DropReason::Stale)?;
-        let stale = self.recovery.ike.get_mut(&record.spi).ok_or(DropReason::Stale)?;
         if !header.response {
-            if !stale.peer_active && self.fragments.open(header, &datagram.octets, &sa.open, ctx.now).is_ok()
-            {
-                stale.mark_peer_active(ctx.now);
+            let is_silent = self.recovery.queue.contains(&(true, record.spi))
+                || self.recovery.ike.get(&record.spi).is_some_and(|stale| !stale.peer_active);
+            if is_silent && self.fragments.open(header, &datagram.octets, &sa.open, ctx.now).is_ok() {
+                self.prioritize_recovery(record.spi, ctx);
             }
             return Err(DropReason::Stale);
         }
+        let stale = self.recovery.ike.get_mut(&record.spi).ok_or(DropReason::Stale)?;
         let request = stale.own_request(record).and_then(|request| Header::peek(&request.octets));
         if request.is_some_and(|it| (it.message_id, it.exchange) == (header.message_id, header.exchange)) {
             if sa.busy {
@@ -200,8 +225,9 @@ impl Endpoint {
         // In case the commit is refused.
         stale.not_before = ctx.now.after(RETRY_MS);
         let ordered = timers.close_reason(ctx.now);
-        let (floor, refused, late) =
-            (stale.search.floor, stale.refusals >= IKE_REFUSALS_MAX, stale.deadline <= ctx.now);
+        let (floor, refused) = (stale.search.floor, stale.refusals >= IKE_REFUSALS_MAX);
+        // A peer that has answered is not late for having waited for its turn.
+        let late = stale.deadline <= ctx.now && !(stale.has_answered() && stale.request.is_none());
         let give_up = |why, reason| (closing_steps(record, why), vec![failed(record, reason)]);
         let (steps, events) = match (record.phase, ordered) {
             (Phase::Connecting, _) => {
