@@ -63,8 +63,16 @@ pub struct History(Arc<OnceLock<Channels>>);
 struct Channels {
     counts: mpsc::Sender<(Spi, SessionBytes)>,
     jobs: mpsc::Sender<Job>,
+    urgent_jobs: mpsc::Sender<Job>,
     signals: Arc<Signals>,
     observe: Observe,
+}
+
+/// Whether a job waits for the thread's pauses.
+#[derive(Clone, Copy)]
+enum Priority {
+    Background,
+    Urgent,
 }
 
 impl History {
@@ -116,7 +124,7 @@ impl History {
 
     /// Answers a query from this node's store.
     pub async fn search(&self, query: SessionsRequest) -> SessionsResponse {
-        self.or_excuse(self.read(move |store| store.search(&query)).await)
+        self.or_excuse(self.run(Priority::Urgent, false, move |store| store.search(&query)).await)
     }
 
     /// Raises `history-stopped` if the thread is stuck, which it cannot report itself.
@@ -133,7 +141,8 @@ impl History {
 
     /// Writes what is pending, before the process exits.
     pub async fn flush(&self) {
-        if tokio::time::timeout(FLUSH_TIMEOUT, self.write(Store::flush)).await.is_err() {
+        if tokio::time::timeout(FLUSH_TIMEOUT, self.run(Priority::Urgent, true, Store::flush)).await.is_err()
+        {
             tracing::warn!("the session history was not flushed in time");
         }
     }
@@ -141,9 +150,10 @@ impl History {
     fn spawn_recorder(&self, setup: Setup) -> (mpsc::Receiver<SessionRecord>, Arc<Signals>) {
         let (count_sender, counts) = mpsc::channel(COUNTS_MAX);
         let (job_sender, jobs) = mpsc::channel(JOBS_MAX);
+        let (urgent_sender, urgent_jobs) = mpsc::channel(JOBS_MAX);
         let (outbox, outgoing) = mpsc::channel(OUTBOX_MAX);
         let (signals, observe) = (Arc::<Signals>::default(), setup.observe.clone());
-        let recorder = Recorder::new(setup, Queues { counts, jobs, outbox }, signals.clone());
+        let recorder = Recorder::new(setup, Queues { counts, jobs, urgent_jobs, outbox }, signals.clone());
         let failed = |observe: &Observe, error: std::io::Error| {
             observe.raise(HealthCode::HistoryStopped, format!("cannot start the history's thread: {error}"));
         };
@@ -164,6 +174,7 @@ impl History {
         self.0.get_or_init(|| Channels {
             counts: count_sender,
             jobs: job_sender,
+            urgent_jobs: urgent_sender,
             signals: signals.clone(),
             observe,
         });
@@ -173,13 +184,18 @@ impl History {
     /// Runs `work` on the thread, after a batch of the queued entries. Returns `None` if there is no usable store.
     async fn run<T: Send + 'static>(
         &self,
+        priority: Priority,
         writes: bool,
         work: impl FnOnce(&mut Store) -> StoreResult<T> + Send + 'static,
     ) -> Option<T> {
         let (sender, result) = oneshot::channel();
         // The caller may have given up.
         let run = Box::new(move |store: &mut Store| work(store).map(|value| drop(sender.send(value))));
-        self.0.get()?.jobs.send(Job { writes, run }).await.ok()?;
+        let queue = match priority {
+            Priority::Background => &self.0.get()?.jobs,
+            Priority::Urgent => &self.0.get()?.urgent_jobs,
+        };
+        queue.send(Job { writes, run }).await.ok()?;
         result.await.ok()
     }
 
@@ -187,14 +203,14 @@ impl History {
         &self,
         work: impl FnOnce(&Store) -> StoreResult<T> + Send + 'static,
     ) -> Option<T> {
-        self.run(false, move |store| work(store)).await
+        self.run(Priority::Background, false, move |store| work(store)).await
     }
 
     async fn write<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Store) -> StoreResult<T> + Send + 'static,
     ) -> Option<T> {
-        self.run(true, work).await
+        self.run(Priority::Background, true, work).await
     }
 
     /// Returns the response, or one that says why there is none.

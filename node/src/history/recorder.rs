@@ -5,6 +5,9 @@
 //!   no space or descriptors   ─> stop recording, and retry ────────────────────────┴─> a gap, and a copy is due
 //! ```
 //!
+//! The thread pauses after each batch or job for a multiple of the time that it took. That time includes waiting for a
+//! CPU and for the disk, so the history slows down when tunnels need either. Queries do not wait for a pause.
+//!
 //! An idle thread has one timer: the expiry of the oldest session.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,8 +33,13 @@ use crate::proto::{SessionBytes, SessionRecord};
 /// Time for which entries collect before they are written.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
-/// The most entries of each queue in one batch.
-const BATCH_MAX: usize = 1_024;
+/// The most entries of each queue in one batch, and in the batch that precedes an urgent job.
+const BATCH_MAX: usize = 128;
+const URGENT_BATCH_MAX: usize = 1_024;
+
+/// The length of a pause as a multiple of the preceding work, and its limit.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Time for which written entries may stay unflushed. After a crash, the Raft log and the other nodes supply them again.
 const FLUSH_DELAY: Duration = Duration::from_secs(2);
@@ -75,6 +83,8 @@ pub(super) struct Setup {
 pub(super) struct Queues {
     pub counts: mpsc::Receiver<(Spi, SessionBytes)>,
     pub jobs: mpsc::Receiver<Job>,
+    /// The jobs that an administrator or a stop waits for.
+    pub urgent_jobs: mpsc::Receiver<Job>,
     /// The sessions with new counts, for the other nodes.
     pub outbox: mpsc::Sender<SessionRecord>,
 }
@@ -96,6 +106,7 @@ pub(super) struct Recorder {
     overflowed_at: Option<u64>,
     flush_at: Option<Instant>,
     wake_at: Option<Instant>,
+    paused_until: Option<Instant>,
     copies_announced: u64,
 }
 
@@ -115,6 +126,7 @@ impl Recorder {
             overflowed_at: None,
             flush_at: None,
             wake_at: Some(Instant::now()),
+            paused_until: None,
             copies_announced: 0,
         }
     }
@@ -122,32 +134,42 @@ impl Recorder {
     /// Runs until all handles are dropped. Blocks, so it needs a runtime of its own.
     pub async fn run(mut self) {
         loop {
-            let is_collecting = !self.entries.is_empty() || !self.counts.is_empty();
-            let job = tokio::select! {
+            let is_active = self.paused_until.is_none();
+            let is_idle = is_active && self.entries.is_empty() && self.counts.is_empty();
+            let timer = self.paused_until.or(self.wake_at);
+            let (job, batch_max) = tokio::select! {
                 biased;
-                job = self.queues.jobs.recv() => match job {
-                    Some(job) => Some(job),
+                job = self.queues.urgent_jobs.recv() => match job {
+                    Some(job) => (Some(job), URGENT_BATCH_MAX),
                     None => return self.close(),
                 },
-                () = sleep_until(self.wake_at.unwrap_or_else(Instant::now)), if self.wake_at.is_some() => None,
-                Some(entry) = self.setup.journal.entries.recv(), if !is_collecting => {
+                Some(job) = self.queues.jobs.recv(), if is_active => (Some(job), BATCH_MAX),
+                () = sleep_until(timer.unwrap_or_else(Instant::now)), if timer.is_some() => {
+                    if self.paused_until.take().is_some() {
+                        continue;
+                    }
+                    (None, BATCH_MAX)
+                }
+                Some(entry) = self.setup.journal.entries.recv(), if is_idle => {
                     self.entries.push(entry);
                     self.wake_by(Instant::now() + BATCH_DELAY);
                     continue;
                 }
-                Some(count) = self.queues.counts.recv(), if !is_collecting => {
+                Some(count) = self.queues.counts.recv(), if is_idle => {
                     self.counts.push(count);
                     self.wake_by(Instant::now() + BATCH_DELAY);
                     continue;
                 }
             };
+            let began = Instant::now();
             self.signals.busy_since.store(SystemClock.now().0.max(1), Relaxed);
-            self.step(job);
+            self.step(job, batch_max);
             self.signals.busy_since.store(0, Relaxed);
+            self.paused_until = Some(Instant::now() + (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
         }
     }
 
-    fn step(&mut self, job: Option<Job>) {
+    fn step(&mut self, job: Option<Job>, batch_max: usize) {
         self.wake_at = None;
         let space = files::check_space(&self.setup.data_dir);
         // The second attempt creates a store in place of a damaged one, before any entry is consumed.
@@ -156,7 +178,7 @@ impl Recorder {
                 self.guarded(Recorder::open);
             }
         }
-        let has_backlog = self.collect();
+        let has_backlog = self.collect(batch_max);
         let can_write = self.store.is_some() && space.is_ok();
         if can_write {
             self.guarded(|recorder| recorder.record(has_backlog));
@@ -188,15 +210,19 @@ impl Recorder {
     }
 
     /// Fills the batch from the queues. Returns whether more is waiting.
-    fn collect(&mut self) -> bool {
+    fn collect(&mut self, batch_max: usize) -> bool {
         // A count is queued after the transition that created its session, so the journal must be read first.
-        let (counts, journal) = (self.queues.counts.len().min(BATCH_MAX), &mut self.setup.journal.entries);
-        self.entries.extend(std::iter::from_fn(|| journal.try_recv().ok()).take(BATCH_MAX));
-        if self.entries.len() >= BATCH_MAX {
-            return true;
+        let (counts, journal) = (self.queues.counts.len().min(batch_max), &mut self.setup.journal.entries);
+        self.entries.extend(std::iter::from_fn(|| journal.try_recv().ok()).take(batch_max));
+        let is_behind = self.entries.len() >= batch_max && !journal.is_empty();
+        if !is_behind {
+            self.counts.extend(std::iter::from_fn(|| self.queues.counts.try_recv().ok()).take(counts));
         }
-        self.counts.extend(std::iter::from_fn(|| self.queues.counts.try_recv().ok()).take(counts));
-        counts == BATCH_MAX
+        self.setup.observe.metrics().history_backlog.set((journal.len() + self.queues.counts.len()) as i64);
+        if let Some(store) = &mut self.store {
+            store.behind_at = is_behind.then(|| self.setup.clock.utc());
+        }
+        is_behind || counts == batch_max
     }
 
     fn record(&mut self, has_backlog: bool) -> StoreResult<()> {
@@ -250,7 +276,10 @@ impl Recorder {
         } else if store.needs_flush() {
             self.flush_at.get_or_insert(now + FLUSH_DELAY);
         }
-        if std::mem::replace(&mut self.copies_announced, store.copies_due) != store.copies_due {
+        // A copy ends with a comparison with the replicated state, which would repeat the work of a backlog.
+        if store.behind_at.is_none()
+            && std::mem::replace(&mut self.copies_announced, store.copies_due) != store.copies_due
+        {
             self.signals.copy_due.notify_one();
         }
         self.setup.observe.metrics().history_sessions.set(store.state.ended as i64);

@@ -73,8 +73,12 @@ impl Store {
         Ok(page.response)
     }
 
-    /// Returns a page of the sessions that have ended or changed since `copy.from`.
+    /// Returns a page of the sessions that have ended or changed since `copy.from`. No copy begins during a backlog,
+    /// because it would lack the queued sessions.
     pub fn export(&self, copy: &HistoryCopy) -> StoreResult<SessionsResponse> {
+        if self.behind_at.is_some() && copy.cursor.is_empty() {
+            return Ok(SessionsResponse { unavailable: true, ..SessionsResponse::default() });
+        }
         let mut page = Page::new(self);
         let end = vec![OPEN + 1];
         let first = key(ENDED, &[copy.from]).max(copy.cursor.clone()).min(end.clone());

@@ -52,6 +52,8 @@ pub struct Store {
     pub(super) state: HistoryState,
     /// Rises whenever a copy from the other nodes becomes due.
     pub(super) copies_due: u64,
+    /// The current time, while transitions wait in the journal.
+    pub(super) behind_at: Option<Millis>,
     /// Whether anything was written since the last flush.
     is_dirty: bool,
     saved: HistoryState,
@@ -76,7 +78,16 @@ impl Store {
         }
         let state = HistoryState { format: FORMAT, ..saved.clone() };
         let index_key = derive(b"index");
-        let mut store = Store { db, sealing_key, index_key, state, copies_due: 0, is_dirty: false, saved };
+        let mut store = Store {
+            db,
+            sealing_key,
+            index_key,
+            state,
+            copies_due: 0,
+            behind_at: None,
+            is_dirty: false,
+            saved,
+        };
         store.want_copy(store.state.applied_at);
         store.flush()?;
         Ok(store)
@@ -221,6 +232,9 @@ impl Store {
     pub fn gaps(&self) -> Vec<HistoryGap> {
         let mut gaps = self.state.gaps.clone();
         gaps::add(&mut gaps, 0, self.state.expired_until);
+        if let Some(now) = self.behind_at {
+            gaps::add(&mut gaps, self.state.applied_at, now.0);
+        }
         gaps
     }
 

@@ -295,11 +295,11 @@ struct Running {
 impl Running {
     fn start(dir: &Path) -> Running {
         let ((journal, entries), dropped) =
-            (mpsc::channel(16), Arc::<std::sync::atomic::AtomicU64>::default());
+            (mpsc::channel(16_384), Arc::<std::sync::atomic::AtomicU64>::default());
         let (history, observe) = (History::default(), Observe::new());
         history.spawn_recorder(Setup {
             data_dir: dir.to_owned(),
-            retention: Retention { age_ms: 1_000_000 * HOUR, sessions: 100 },
+            retention: Retention { age_ms: 1_000_000 * HOUR, sessions: 10_000 },
             node_keys: Box::new(|| Ok(vec![node_key(1)])),
             clock: ClusterClock::default(),
             observe: observe.clone(),
@@ -379,4 +379,30 @@ async fn overflow_is_counted_and_leaves_a_gap() {
     let after = running.record(2).await;
     assert_eq!(after.gaps.iter().map(|gap| gap.from).collect::<Vec<_>>(), [20]);
     assert_eq!(running.observe.metrics().history_dropped.get(), 5);
+}
+
+#[tokio::test]
+async fn backlog_is_reported_as_a_gap_and_not_copied_until_it_is_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::start(dir.path());
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    let (entered, is_held) = oneshot::channel();
+    let hold = running.history.read(move |_| Ok((entered.send(()), held.recv())));
+    let during_backlog = async {
+        is_held.await.unwrap();
+        let entries = (1..=1_500).flat_map(|n| session(n, "anna", n, n + 1));
+        entries.for_each(|entry| running.journal.try_send(entry).unwrap());
+        let both = |store: &mut Store| Ok((store.search(&any())?, store.export(&HistoryCopy::default())?));
+        let (pages, ()) =
+            tokio::join!(running.history.run(Priority::Urgent, false, both), async { drop(release) });
+        pages.unwrap()
+    };
+    let (_, (found, copied)) = tokio::join!(hold, during_backlog);
+    assert_eq!(found.gaps.iter().map(|gap| gap.from).collect::<Vec<_>>(), [found.sessions[0].start + 1]);
+    assert!(copied.unavailable);
+
+    let metrics = running.observe.metrics();
+    until(|| metrics.history_sessions.get() == 1_500).await;
+    assert_eq!((metrics.history_backlog.get(), metrics.history_dropped.get()), (0, 0));
+    assert_eq!(running.history.search(any()).await.gaps, []);
 }

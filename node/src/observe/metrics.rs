@@ -74,6 +74,7 @@ pub struct Metrics {
     pub false_suspicions: Counter,
     pub actor_restarts: Counter,
     pub radius_rejections: Counter,
+    pub history_backlog: Gauge,
     pub history_dropped: Counter,
     pub history_received: Counter,
     pub history_sessions: Gauge,
@@ -135,6 +136,7 @@ impl Metrics {
             false_suspicions: Counter::default(),
             actor_restarts: Counter::default(),
             radius_rejections: Counter::default(),
+            history_backlog: Gauge::default(),
             history_dropped: Counter::default(),
             history_received: Counter::default(),
             history_sessions: Gauge::default(),
@@ -452,6 +454,7 @@ impl Metrics {
             "Users rejected for a RADIUS restriction that is not enforced",
             self.radius_rejections.clone(),
         );
+        registry.register("history_backlog", "Updates queued for the history", self.history_backlog.clone());
         registry.register(
             "history_dropped",
             "Updates that the session history dropped",

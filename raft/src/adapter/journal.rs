@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 
 use crate::state::Transition;
 
-/// Holds the replay of the log between two snapshots at 100,000 tunnels. Memory is allocated only as the queue fills.
-const CAPACITY: usize = 65_536;
+/// Holds the ends and the starts of 100,000 sessions that reconnect at once. Memory is allocated only as the queue fills.
+const CAPACITY: usize = 262_144;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum JournalEntry {
