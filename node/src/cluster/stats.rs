@@ -27,6 +27,10 @@ impl NodeStats {
         ROLES.into_iter().find(|&role| role_number(role) == self.role)
     }
 
+    pub fn known_digest(&self) -> Option<&[u8]> {
+        Some(self.digest.as_slice()).filter(|digest| !digest.is_empty())
+    }
+
     pub fn host(&self) -> Option<Host> {
         serde_json::from_slice(&self.host).ok()
     }
@@ -77,7 +81,8 @@ pub fn is_bit_set(bits: &[u8], segment: Segment) -> bool {
     bits.get(usize::from(segment.0 / 8)).is_some_and(|octet| octet & (1 << (segment.0 % 8)) != 0)
 }
 
-/// Gathers the statistics of all members that respond within `timeout`, including this node.
+/// Gathers the statistics of all members that respond within `timeout`, including this node. A member that
+/// takes longer to compute its digest is listed with an empty one.
 pub async fn gather(
     cluster: &Cluster,
     rpc: &Rpc,
@@ -85,7 +90,17 @@ pub async fn gather(
     timeout: Duration,
 ) -> BTreeMap<NodeId, NodeStats> {
     let state = cluster.state();
-    gather_from(state.members().iter().map(|member| member.id), rpc, wanted, timeout).await
+    let members = || state.members().iter().map(|member| member.id);
+    if !wanted.digest {
+        return gather_from(members(), rpc, wanted, timeout).await;
+    }
+    let plain = StatsRequest { digest: false, ..*wanted };
+    let (mut all, with_digests) = tokio::join!(
+        gather_from(members(), rpc, &plain, timeout),
+        gather_from(members(), rpc, wanted, timeout)
+    );
+    all.extend(with_digests);
+    all
 }
 
 /// Gathers the statistics of those `nodes` that respond within `timeout`.

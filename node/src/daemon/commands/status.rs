@@ -107,7 +107,7 @@ impl Overview {
             ike_sas: sas.ike,
             child_sas: sas.children,
             applied: stats.map(|stats| stats.applied),
-            digest: stats.map(|stats| hex::encode(&stats.digest)),
+            digest: stats.and_then(NodeStats::known_digest).map(hex::encode),
             witness: member.witness,
         }
     }
@@ -128,7 +128,7 @@ impl Overview {
                 term: stats.map(|stats| stats.term),
                 committed: stats.and_then(|stats| stats.committed),
                 applied: stats.map(|stats| stats.applied),
-                digest: stats.map(|stats| hex::encode(&stats.digest)),
+                digest: stats.and_then(NodeStats::known_digest).map(hex::encode),
                 version: (!member.software.is_empty()).then(|| member.software.clone()),
                 speaks: member.max_version,
                 replicating: stats.map(|_| self.replicates(member.id)),

@@ -21,6 +21,9 @@ use crate::steering::{ReconcileReport, Reconciler, RouteManager, SteeringError};
 /// Interval between passes when there is no notification.
 const PERIOD: Duration = Duration::from_millis(500);
 
+/// Added to `PERIOD` for each routed network, because a pass reads all their routes.
+const PERIOD_PER_NETWORK: Duration = Duration::from_micros(500);
+
 /// Minimum time between passes, so that one pass handles a burst of notifications.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -61,9 +64,10 @@ impl HostMonitor {
             // A pass is slow with a large routing table; this keeps it from using a whole CPU.
             sleep(took.clamp(PAUSE, PERIOD)).await;
             if !unconfirmed {
+                let networks = u32::try_from(routes.lock().await.networks().len()).unwrap_or(u32::MAX);
                 tokio::select! {
                     () = self.links.changed() => {}
-                    () = sleep(PERIOD) => {}
+                    () = sleep(PERIOD + PERIOD_PER_NETWORK * networks) => {}
                 }
             }
         }

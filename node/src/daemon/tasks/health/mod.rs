@@ -39,7 +39,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const DOWN_CHECKS_MAX: u32 = 6;
 
 /// Number of checks between comparisons of the nodes' digests. A node whose state has changed must compute a new one.
-const DIGEST_EVERY: u32 = 20;
+const DIGEST_EVERY: usize = 20;
+
+/// A digest visits every SA and user. Each this many postpone it by one check, so its cost per second is bounded.
+const DIGEST_ENTRIES_PER_CHECK: usize = 200;
 
 /// A flush slower than this at the 99th percentile delays commits, and therefore IKE replies.
 const SLOW_FLUSH: Duration = Duration::from_millis(30);
@@ -110,7 +113,11 @@ struct HealthChecker {
     leader: Option<(NodeId, u64)>,
     commits: BTreeMap<Duration, u64>,
     flushes: BTreeMap<Duration, u64>,
-    checks: u32,
+    /// The number of checks so far, and the earliest one at which an empty state would be compared.
+    checks: usize,
+    digest_due: usize,
+    /// The revision whose proposals were checked last.
+    revision: u64,
     /// Each member's name, and whether it responded.
     nodes: BTreeMap<NodeId, (String, bool)>,
     /// Connections that should be up, with the number of consecutive checks that found them down.
@@ -119,8 +126,7 @@ struct HealthChecker {
 
 impl HealthChecker {
     async fn check(&mut self, context: &HealthContext, cluster: &Cluster) {
-        let digest = self.checks.is_multiple_of(DIGEST_EVERY);
-        self.checks = self.checks.wrapping_add(1);
+        let digest = self.is_digest_due(cluster.state().sas().len() + cluster.state().users().len());
         let HealthContext { rpc, replication, .. } = context;
         let wanted = StatsRequest { digest, ..StatsRequest::default() };
         let overview = Overview::gather(cluster, rpc, replication, &wanted).await;
@@ -128,6 +134,7 @@ impl HealthChecker {
         let raft = cluster.status();
         self.update_metrics(context.observe.metrics(), cluster, &raft);
         node_health(context, cluster, &raft);
+        self.check_suites(context);
         self.check_tunnels(context, &cluster.state());
         let leader = raft.leader.map(|leader| (leader, raft.term));
         if leader != self.leader {
@@ -136,6 +143,16 @@ impl HealthChecker {
             let name = raft.leader.and_then(|id| state.members().get(id)).map(|member| member.name.clone());
             context.observe.emit(Event::Leader { leader: name, term: raft.term });
         }
+    }
+
+    /// Counts a check, and returns whether it compares the digests of a state with `entries` SAs and users.
+    fn is_digest_due(&mut self, entries: usize) -> bool {
+        let is_due = self.checks >= self.digest_due + entries / DIGEST_ENTRIES_PER_CHECK;
+        if is_due {
+            self.digest_due = self.checks + DIGEST_EVERY;
+        }
+        self.checks += 1;
+        is_due
     }
 
     fn check_peers(&mut self, context: &HealthContext, overview: &Overview, digest: bool) {
@@ -160,6 +177,19 @@ impl HealthChecker {
             .collect();
         let before = std::mem::replace(&mut self.nodes, now);
         emit_member_changes(observe, &before, &self.nodes);
+    }
+
+    /// Checks each revision once, because every connection has hundreds of proposals.
+    fn check_suites(&mut self, context: &HealthContext) {
+        let gateway = context.gateway.load();
+        if std::mem::replace(&mut self.revision, gateway.revision) == gateway.revision {
+            return;
+        }
+        let legacy = gateway.connections.iter().filter(|connection| connection.accepts_legacy());
+        let legacy: Vec<&str> = legacy.map(|connection| connection.name.as_str()).collect();
+        context.observe.check(HealthCode::LegacySuites, !legacy.is_empty(), || {
+            format!("SHA-1 and 1024-bit groups are accepted by {}", legacy.join(", "))
+        });
     }
 
     /// Checks the connections that the cluster keeps up, whichever node initiates them.
@@ -236,7 +266,10 @@ fn cluster_health(observe: &Observe, overview: &Overview) {
 /// Returns the nodes whose state differs from this node's at the same log index (I10).
 fn differing(overview: &Overview) -> Vec<String> {
     let Some(local) = overview.stats.get(&overview.raft.node) else { return Vec::new() };
-    let differs = |stats: &NodeStats| stats.applied == local.applied && stats.digest != local.digest;
+    let differs = |stats: &NodeStats| {
+        let digests = stats.known_digest().zip(local.known_digest());
+        stats.applied == local.applied && digests.is_some_and(|(theirs, ours)| theirs != ours)
+    };
     let differing = overview.stats.iter().filter(|(_, stats)| differs(stats));
     differing.filter_map(|(&node, _)| overview.name(node)).collect()
 }
@@ -257,15 +290,6 @@ fn node_health(context: &HealthContext, cluster: &Cluster, raft: &RaftStatus) {
     if !radius_restrictions::warns_only(&gateway) {
         observe.clear(HealthCode::RadiusUnenforced);
     }
-    let legacy: Vec<&str> = gateway
-        .connections
-        .iter()
-        .filter(|connection| connection.accepts_legacy())
-        .map(|connection| connection.name.as_str())
-        .collect();
-    observe.check(HealthCode::LegacySuites, !legacy.is_empty(), || {
-        format!("SHA-1 and 1024-bit groups are accepted by {}", legacy.join(", "))
-    });
     let voters = raft.voters.len();
     observe.check(HealthCode::EvenVoters, voters > 0 && voters.is_multiple_of(2), || match voters {
         2 => {
@@ -320,6 +344,15 @@ fn as_gauge(value: u64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn digests_become_rarer_as_the_state_grows() {
+        for (entries, expected) in [(0, [0, 20, 40]), (100_000, [500, 1_020, 1_540])] {
+            let mut checker = HealthChecker::default();
+            let due: Vec<usize> = (0..2_000).filter(|_| checker.is_digest_due(entries)).take(3).collect();
+            assert_eq!(due, expected);
+        }
+    }
 
     #[test]
     fn each_duration_is_reported_once() {
