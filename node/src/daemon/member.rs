@@ -73,6 +73,14 @@ pub async fn start(
     witness::check_role(&cluster, is_witness)?;
     ctx.gateway.inspect_host().await;
     ctx.gateway.clone().follow_off_runtime(cluster.state()).await;
+    if !is_witness {
+        // The incarnation attracts segments, whose inner packets the workers would drop without the directory.
+        let (filled, is_filled) = tokio::sync::oneshot::channel();
+        let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone(), filled);
+        actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
+        // If the actor has failed, the process is stopping.
+        let _ = is_filled.await;
+    }
 
     let applied = cluster.applied();
     // This timestamp is only informational. Clocks are synchronized afterwards, once all members are known.
@@ -103,10 +111,6 @@ pub async fn start(
     accounting::register_handler(&ctx.rpc, ctx.migration_store.clone());
     let supervisor = Supervisor::new(ctx.clone(), incarnation, mailboxes);
     actor::spawn_critical("supervisor", stop.clone(), supervisor.run(applied, request_rx));
-    if !is_witness {
-        let owner_sync = owner_sync::run(cluster.clone(), ctx.worker.clone(), ctx.gateway.clone());
-        actor::spawn_critical("owner-sync", stop.clone(), owner_sync);
-    }
     actor::spawn_critical(
         "placement",
         stop.clone(),

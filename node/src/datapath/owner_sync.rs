@@ -6,6 +6,7 @@ use ipsec::types::{Segment, Spi};
 use raft::state::{NodeId, State, Touched};
 use raft::{Applied, Cluster};
 use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::oneshot;
 
 use crate::config::active::CurrentGateway;
 use crate::datapath::destinations::ChildRoutes;
@@ -16,12 +17,19 @@ use crate::datapath::{DatapathHandle, Stopped, WorkerCommand};
 /// IKE SAs per update of the directory. Workers process packets between updates.
 const SAS_PER_BATCH: usize = 256;
 
-/// Runs until the cluster shuts down or the workers stop.
-pub async fn run(cluster: Cluster, worker: DatapathHandle, gateway: CurrentGateway) {
+/// Runs until the cluster shuts down or the workers stop. Signals `filled` once the directory has all SAs.
+pub async fn run(
+    cluster: Cluster,
+    worker: DatapathHandle,
+    gateway: CurrentGateway,
+    filled: oneshot::Sender<()>,
+) {
     let (mut applied, mut enforced) = (cluster.applied(), gateway.enforced());
     let mut sync = OwnerSync { me: cluster.node(), worker, routes: ChildRoutes::default() };
     sync.routes.update(&gateway.load());
     let mut result = sync.sync_all(&cluster.state()).await;
+    // The caller may have stopped waiting.
+    let _ = filled.send(());
     // Treat the configuration already in force as a change.
     enforced.mark_changed();
     while result.is_ok() {
