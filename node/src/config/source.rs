@@ -206,21 +206,21 @@ impl GatewaySource {
     }
 
     fn flattened(&self, key: &Secret) -> BTreeMap<String, String> {
-        let mut flat = BTreeMap::new();
+        let mut flat = Vec::new();
         if let Ok(table) = DeTable::parse(&self.toml) {
             self.flatten(table.get_ref(), "", key, &mut flat);
         }
-        flat
+        BTreeMap::from_iter(flat)
     }
 
-    fn flatten(&self, table: &DeTable<'_>, path: &str, key: &Secret, flat: &mut BTreeMap<String, String>) {
+    fn flatten(&self, table: &DeTable<'_>, path: &str, key: &Secret, flat: &mut Vec<(String, String)>) {
         for (name, value) in table.iter() {
             let name: &str = name.get_ref();
             let path = if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
             match value.get_ref() {
                 DeValue::Table(inner) if !inner.is_empty() => self.flatten(inner, &path, key, flat),
                 DeValue::String(text) if SECRET_KEYS.contains(&name) => {
-                    flat.insert(path, format!("<secret {}>", fingerprint(key, text.as_bytes())));
+                    flat.push((path, format!("<secret {}>", fingerprint(key, text.as_bytes()))));
                 }
                 value @ (DeValue::String(_) | DeValue::Array(_)) if FILE_KEYS.contains(&name) => {
                     let named = |(text, _): (&str, _)| {
@@ -229,10 +229,10 @@ impl GatewaySource {
                             bytes.as_deref().unwrap_or(if is_url(text) { "fetched" } else { "absent" });
                         format!("{text:?} <{content}>")
                     };
-                    flat.insert(path, texts_of(value).map(named).collect::<Vec<_>>().join(", "));
+                    flat.push((path, texts_of(value).map(named).collect::<Vec<_>>().join(", ")));
                 }
                 other => {
-                    flat.insert(path, format_value(other));
+                    flat.push((path, format_value(other)));
                 }
             }
         }

@@ -10,7 +10,7 @@ use crypto::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, SasPage, VERSION};
+use super::wire::{Call, REPLY_LEN_MAX, Reply, ReplyBody, Request, SasPage, Success, VERSION};
 use crate::api::Sas;
 use crate::error::{Exit, UserError};
 
@@ -33,7 +33,11 @@ impl Client {
     pub fn call<T: DeserializeOwned>(&mut self, call: Call, limit: Duration) -> Result<T, UserError> {
         let deadline = Instant::now() + limit;
         self.send(call)?;
-        match self.receive(Some(deadline))? {
+        let line = self.receive(Some(deadline))?;
+        if let Ok(Success { ok, .. }) = serde_json::from_slice(&line) {
+            return Ok(ok);
+        }
+        match self.decode(&line)? {
             ReplyBody::Ok(value) => serde_json::from_value(value).map_err(|error| self.decode_error(&error)),
             ReplyBody::Fault(user_error) => Err(user_error),
             ReplyBody::Event(_) => Err(UserError::failed("the daemon sent an unexpected event")),
@@ -75,7 +79,8 @@ impl Client {
         let deadline = (!follow).then(|| Instant::now() + limit);
         self.send(Call::Events { follow })?;
         loop {
-            match self.receive(deadline)? {
+            let line = self.receive(deadline)?;
+            match self.decode(&line)? {
                 ReplyBody::Event(event) => {
                     if each(event)?.is_break() {
                         return Ok(());
@@ -96,7 +101,7 @@ impl Client {
         self.stream.get_mut().write_all(line.as_bytes()).map_err(|error| self.connection_error(&error))
     }
 
-    fn receive(&mut self, deadline: Option<Instant>) -> Result<ReplyBody, UserError> {
+    fn receive(&mut self, deadline: Option<Instant>) -> Result<Vec<u8>, UserError> {
         let mut line = Vec::new();
         loop {
             let left = match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
@@ -108,7 +113,7 @@ impl Client {
             match (&mut self.stream).take(room).read_until(b'\n', &mut line) {
                 Ok(0) if room == 0 => return Err(UserError::failed("the daemon's reply is too long")),
                 Ok(0) => return Err(self.connection_error(&io::ErrorKind::UnexpectedEof.into())),
-                Ok(_) if line.last() == Some(&b'\n') => break,
+                Ok(_) if line.last() == Some(&b'\n') => return Ok(line),
                 Ok(_) => {}
                 // Bytes received before the timeout are already in `line`.
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
@@ -116,7 +121,10 @@ impl Client {
                 Err(error) => return Err(self.connection_error(&error)),
             }
         }
-        let reply: Reply = serde_json::from_slice(&line).map_err(|error| self.decode_error(&error))?;
+    }
+
+    fn decode(&self, line: &[u8]) -> Result<ReplyBody, UserError> {
+        let reply: Reply = serde_json::from_slice(line).map_err(|error| self.decode_error(&error))?;
         Ok(reply.body)
     }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use crypto::Secret;
+use raft::blocking::run_blocking;
 use raft::state::BACKUP_LEN_MAX;
 use serde::Serialize;
 use serde_json::Value;
@@ -22,7 +23,7 @@ use tokio::time::timeout;
 
 use super::backend::{Backend, ControlResult};
 use super::config;
-use super::wire::{Call, HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, Request, VERSION};
+use super::wire::{Call, HexSecret, REQUEST_LEN_MAX, RESTORE_PART_LEN, ReplyBody, Request, Success, VERSION};
 use crate::api;
 use crate::error::{StartError, UserError};
 use crate::observe::systemd;
@@ -117,6 +118,19 @@ async fn serve_connection<B: Backend>(stream: UnixStream, backend: &B) {
         let done = match parse(&line) {
             Ok(Call::Events { follow }) => events(backend, follow, &mut read, &mut write).await,
             Ok(Call::Sas { peer }) => all_sas(backend, peer.as_deref(), &mut write).await,
+            Ok(Call::ConfigDiff { source }) => {
+                send_large(&mut write, config::diff(backend, source.into()).await).await
+            }
+            Ok(Call::ConfigApply { source, comment, if_revision }) => {
+                send_large(&mut write, config::apply(backend, source.into(), comment, if_revision).await)
+                    .await
+            }
+            Ok(Call::ConfigRollback { revision }) => {
+                send_large(&mut write, config::rollback(backend, revision).await).await
+            }
+            Ok(Call::SasPage { peer, first_segment }) => {
+                send_large(&mut write, backend.sas(peer.as_deref(), first_segment).await).await
+            }
             Ok(call @ Call::Wait { .. }) => {
                 tokio::select! {
                     answer = execute_call(backend, call) => send_result(&mut write, answer).await,
@@ -227,7 +241,6 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Console => value(super::console::link(backend).await),
         Call::Members => value(backend.members().await),
         Call::Segments => value(backend.segments().await),
-        Call::SasPage { peer, first_segment } => value(backend.sas(peer.as_deref(), first_segment).await),
         Call::ClusterEvents { cursor } => value(Ok(backend.cluster_events(cursor).await)),
         Call::Log { change, all } => value(backend.log_level(change, all).await),
         Call::Capture(poll) => value(backend.capture(poll).await),
@@ -245,17 +258,12 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::RemoveMember { node, accept_risk } => value(backend.remove_member(node, accept_risk).await),
         Call::ClusterVersion => value(config::cluster_version(backend).await),
         Call::ConfigShow { revision } => value(config::show(backend, revision).await),
-        Call::ConfigDiff { source } => value(config::diff(backend, source.into()).await),
-        Call::ConfigApply { source, comment, if_revision } => {
-            value(config::apply(backend, source.into(), comment, if_revision).await)
-        }
         Call::Profile(call) => value(backend.profile(call).await),
         Call::Pki(call) => value(backend.pki(call).await),
         Call::ConfigExport => value(config::export(backend).await),
         Call::ConfigHistory => {
             value(backend.config_history().await.map(|revisions| api::ConfigHistory { revisions }))
         }
-        Call::ConfigRollback { revision } => value(config::rollback(backend, revision).await),
         Call::Terminate { sa } => value(backend.terminate(sa).await),
         Call::TerminateAll(selection) => value(backend.terminate_all(selection).await),
         Call::User(call) => backend.user(call).await,
@@ -271,8 +279,15 @@ pub async fn execute_call<B: Backend>(backend: &B, call: Call) -> ControlResult<
         Call::Wait { condition, timeout_ms } => value(wait(backend, condition, timeout_ms).await),
         Call::Recover { accept_risk } => value(backend.recover(accept_risk).await),
         Call::Backup { accept_risk } => value(backend.backup(accept_risk).await),
-        // These span several lines, so `serve_connection` handles them.
-        Call::Events { .. } | Call::Sas { .. } | Call::RestorePart { .. } | Call::Restore => Ok(Value::Null),
+        // These span several lines or have large replies, so `serve_connection` handles them.
+        Call::Events { .. }
+        | Call::Sas { .. }
+        | Call::SasPage { .. }
+        | Call::ConfigDiff { .. }
+        | Call::ConfigApply { .. }
+        | Call::ConfigRollback { .. }
+        | Call::RestorePart { .. }
+        | Call::Restore => Ok(Value::Null),
     }
 }
 
@@ -368,6 +383,21 @@ fn value<T: Serialize>(answer: ControlResult<T>) -> ControlResult<Value> {
 
 async fn send_result(write: &mut OwnedWriteHalf, answer: ControlResult<Value>) -> io::Result<()> {
     send(write, answer.map_or_else(ReplyBody::Fault, ReplyBody::Ok)).await
+}
+
+/// Like `send_result`, for a document that may have hundreds of thousands of items.
+async fn send_large<T: Serialize + Send + 'static>(
+    write: &mut OwnedWriteHalf,
+    answer: ControlResult<T>,
+) -> io::Result<()> {
+    let ok = match answer {
+        Ok(ok) => ok,
+        Err(user_error) => return send(write, ReplyBody::Fault(user_error)).await,
+    };
+    let line = run_blocking(move || serde_json::to_vec(&Success { v: VERSION, ok })).await;
+    let mut line = line.map_err(io::Error::other)??;
+    line.push(b'\n');
+    send_octets(write, &line).await
 }
 
 async fn send(write: &mut OwnedWriteHalf, body: ReplyBody) -> io::Result<()> {

@@ -98,6 +98,14 @@ pub enum ReplyBody {
     Event(Map<String, Value>),
 }
 
+/// A `Reply` with `ReplyBody::Ok`, whose document is not converted to a `Value`. That takes seconds for a large one.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Success<T> {
+    pub v: u32,
+    pub ok: T,
+}
+
 impl ReplyBody {
     /// Serializes the reply as one line, including the newline.
     pub fn to_line(self) -> Vec<u8> {
@@ -239,6 +247,14 @@ mod tests {
         assert_eq!(line(Call::Sas { peer: Some("a".into()) }), r#"{"v":1,"call":{"sas":{"peer":"a"}}}"#);
         let sa = "00112233aabbccdd".parse().unwrap();
         assert_eq!(line(Call::Rekey { sa }), r#"{"v":1,"call":{"rekey":{"sa":"00112233aabbccdd"}}}"#);
+    }
+
+    #[test]
+    fn success_is_a_reply_and_no_fault_is_a_success() {
+        let line = serde_json::to_string(&Success { v: VERSION, ok: [1] }).unwrap() + "\n";
+        assert_eq!(line.as_bytes(), ReplyBody::Ok(serde_json::json!([1])).to_line());
+        let fault = ReplyBody::Fault(UserError::failed("no")).to_line();
+        assert!(serde_json::from_slice::<Success<Option<u8>>>(&fault).is_err());
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
+use futures_util::future::join_all;
 use ipsec::policy::Network;
 
 use super::bypass::Bypass;
@@ -26,6 +27,9 @@ pub const METRIC_BLACKHOLE: u32 = 4_000_000;
 
 /// The route protocol of earlier versions. Calico uses it too, so only a blackhole with `METRIC_BLACKHOLE` is pontoon's.
 const LEGACY_PROTOCOL: u8 = 80;
+
+/// Requests that are sent before their acknowledgements are read. These must fit the socket's receive buffer.
+const BATCH_MAX: usize = 30;
 
 /// The routes and the guard of this node.
 #[derive(Debug)]
@@ -190,21 +194,34 @@ impl RouteManager {
         let wanted: Vec<Route> = routes(Via::Blackhole, METRIC_BLACKHOLE).chain(opening).collect();
         let mut found: BTreeMap<Route, RouteEntry> = ours.iter().map(|entry| (entry.route, *entry)).collect();
         let sources = self.sources().await?;
+        let mut missing = Vec::new();
         for route in wanted {
             let source = self.plan.source(route.to, &sources).filter(|_| route.via != Via::Blackhole);
             let entry = found.remove(&route);
             if entry != Some(RouteEntry { route, protocol: ROUTE_PROTOCOL, source }) {
                 // Only pontoon's own route is replaced, never another program's route with the same metric.
-                match self.netlink.add_route(route, source, entry.is_some()).await {
-                    Ok(()) => outcome.added += usize::from(entry.is_none()),
+                missing.push((route, source, entry.is_some()));
+            }
+        }
+        for batch in missing
+            .chunk_by(|a, b| a.0.via == b.0.via)
+            .flat_map(|it| it.chunks(BATCH_MAX))
+            .collect::<Vec<_>>()
+        {
+            let requests =
+                batch.iter().map(|&(route, source, exists)| self.netlink.add_route(route, source, exists));
+            for (result, &(_, _, existed)) in join_all(requests).await.into_iter().zip(batch) {
+                match result {
+                    Ok(()) => outcome.added += usize::from(!existed),
                     Err(error) => outcome.errors.push(error),
                 }
             }
         }
-        let mut stale: Vec<RouteEntry> = found.into_values().collect();
-        stale.sort_by_key(|entry| entry.route.via == Via::Blackhole);
-        for entry in stale {
-            outcome.errors.extend(self.netlink.remove_route(entry).await.err());
+        let (blackholes, opened): (Vec<_>, Vec<_>) =
+            found.into_values().partition(|entry| entry.route.via == Via::Blackhole);
+        for batch in opened.chunks(BATCH_MAX).chain(blackholes.chunks(BATCH_MAX)) {
+            let results = join_all(batch.iter().map(|&entry| self.netlink.remove_route(entry))).await;
+            outcome.errors.extend(results.into_iter().filter_map(Result::err));
         }
         Ok(outcome)
     }

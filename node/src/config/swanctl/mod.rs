@@ -50,16 +50,29 @@ pub(super) fn translate(
     folders: CredentialDirs,
     dialect: Dialect,
 ) -> Loaded {
-    keys::check(whole, &mut diagnostics);
-    diagnostics.extend(check_not_empty(whole, &text, dialect));
+    let mut notes = Vec::from_iter(check_not_empty(whole, &text, dialect));
     let daemon = DaemonSettings::find(base, &mut text);
-    let written = write::gateway(whole, &daemon, folders, dialect, &mut diagnostics);
+    let ((), written) = in_parallel(
+        || keys::check(whole, &mut diagnostics),
+        || write::gateway(whole, &daemon, folders, dialect, &mut notes),
+    );
+    diagnostics.extend(notes);
     let mut source = GatewaySource { toml: written.toml, files: written.files }.with_dialect(dialect);
-    let (gateway, compiled) = source.complete(base);
-    let shown = text::masked(&text.all, [whole, &daemon.root], &diagnostics);
+    let (shown, (gateway, compiled)) = in_parallel(
+        || text::masked(&text.all, [whole, &daemon.root], &diagnostics),
+        || source.complete(base),
+    );
     let diagnostics = messages::combine(diagnostics, compiled, &written.source_map);
     let gateway = gateway.filter(|_| !diagnostics.iter().any(Diagnostic::is_error));
     Loaded { source, report: Report::joined(text.files, shown, diagnostics), gateway }
+}
+
+/// Runs `first` on another thread and `second` on this one. Each takes a large part of a second for 100,000 users.
+fn in_parallel<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
+    std::thread::scope(|scope| {
+        let (first, second) = (scope.spawn(first), second());
+        (first.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), second)
+    })
 }
 
 /// Reports a file without connections. Only one that holds nothing but secrets may be meant that way.
