@@ -10,6 +10,11 @@ const _: () = assert!(
     "a release build of pontoon must not contain fault injection: build without --all-features and --features"
 );
 
+/// With 100,000 SAs or users, glibc's allocator takes a fifth of the CPU time. Its locks also let a thread of low
+/// priority, such as the history's, block the thread that allocated what it frees.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     run(EntryPoints { daemon: node::daemon::run, demo: node::demo::run, bench: node::bench::run })
 }
