@@ -173,7 +173,7 @@ pub const ALL: &[Benchmark] = &[
         name: "scale",
         what: "cost and outages by number of tunnels",
         flags: &["--rounds", "--seconds", "--tunnels", "--workers"],
-        cases: Vec::new,
+        cases: scale::cases,
         run: scale::run,
     },
     Benchmark {

@@ -1,8 +1,10 @@
 //! The cost of a three-node cluster against its number of tunnels. Each number gets a new cluster, with DPD off.
 //!
 //! ```text
-//!   connect ─> census ─> idle ─> load ─> `sas` ─> kill, return and drain of a follower ─> census
+//!   connect ─> census ─> history ─> idle ─> load ─> `sas` ─> kill, return and drain of a follower ─> census
 //! ```
+//!
+//! With `--cases no-history`, each number is measured a second time with the session history turned off.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +16,7 @@ use super::samples::Samples;
 use super::setup::gateway;
 use super::table::{Table, quantile, short, sorted};
 use crate::ensure;
-use crate::fixtures::peered::build_with_workers;
+use crate::fixtures::peered::{build_with_workers, set_in_node_toml};
 use crate::fixtures::single_node::Gateway;
 use crate::net::population::{CONCURRENCY, Clients, Population, WATCH_INTERVAL, WATCHED};
 use crate::net::world::cluster::{Cluster, ClusterSpec, Edge};
@@ -32,9 +34,14 @@ pub const PATIENCE: Duration = Duration::from_secs(15);
 /// The pause after each phase, so that its work is not charged to the next.
 const PAUSE: Duration = Duration::from_secs(1);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(120);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(600);
+
+const NO_HISTORY: &str = "no-history";
 
 const SETUPS: &str = "set-ups per second";
 const SETUP_CPU: &str = "CPU per set-up, all nodes, ms";
+const HISTORY_LAG: &str = "history complete after the set-ups, s";
+const HISTORY_DROPS: &str = "updates dropped by the history";
 const IDLE: &str = "idle CPU per node, % of a core";
 const MEMORY: &str = "resident memory per node, MiB";
 const PACKET: &str = "CPU per packet, all nodes, µs";
@@ -52,25 +59,46 @@ const LOST_BEFORE: &str = "tunnels lost before any fault";
 const RETRIED: &str = "tunnels that needed a retry afterwards";
 const LOST: &str = "tunnels lost afterwards";
 
+pub fn cases() -> Vec<&'static str> {
+    vec![NO_HISTORY]
+}
+
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let counts = options.tunnels(&[100, 1_000], &[1_000, 10_000, 100_000]);
-    let mut samples = Samples::new(&["tunnels", "figure"]);
+    let cases = if options.names(NO_HISTORY) { &[true, false][..] } else { &[true] };
+    let mut samples: Vec<Samples> = cases.iter().map(|_| Samples::new(&["tunnels", "figure"])).collect();
     for &count in &counts {
-        let mut record = |figure: &str, value: f64| {
-            env.note(format_args!("{count} tunnels, {figure}: {}", short(value)));
-            samples.add(&[&count.to_string(), figure], value);
-        };
-        measure(env, options, count, &mut record).context(format!("{count} tunnels"))?;
+        for (&has_history, samples) in cases.iter().zip(&mut samples) {
+            let name = format!("{count} tunnels, {}", history_label(has_history));
+            let mut record = |figure: &str, value: f64| {
+                env.note(format_args!("{name}, {figure}: {}", short(value)));
+                samples.add(&[&count.to_string(), figure], value);
+            };
+            let cluster = start_cluster(env, options, "0s", has_history)?;
+            measure(env, options, cluster, count, &mut record).context(&name)?;
+        }
     }
-    options.write("scale.csv", &samples.csv())?;
-    options.write("scale.svg", &draw(&samples, &counts)?)?;
-    Ok(vec![table(&samples, &counts)])
+    options.write("scale.csv", &samples[0].csv())?;
+    options.write("scale.svg", &draw(&samples[0], &counts)?)?;
+    Ok(cases.iter().zip(&samples).map(|(&has_history, it)| table(it, &counts, has_history)).collect())
+}
+
+fn history_label(has_history: bool) -> &'static str {
+    if has_history { "history on" } else { "history off" }
 }
 
 /// Starts three nodes with this DPD interval and a pool for any number of tunnels.
-pub fn start_cluster(env: &TestEnv, options: &Options, dpd: &'static str) -> Result<Cluster> {
+pub fn start_cluster(
+    env: &TestEnv,
+    options: &Options,
+    dpd: &'static str,
+    has_history: bool,
+) -> Result<Cluster> {
     let spec = ClusterSpec::default();
     let mut cluster = build_with_workers(env, spec, options.workers)?;
+    if !has_history {
+        set_in_node_toml(&mut cluster, "history.enabled", "false")?;
+    }
     cluster.form(spec.nodes, &Gateway { pools: vec![POOL.to_owned()], dpd, ..gateway() }.toml())?;
     cluster.wait_no_moves()?;
     Ok(cluster)
@@ -96,14 +124,23 @@ pub fn cpu_percent(cluster: &Cluster, seconds: u32) -> Result<f64> {
     Ok(100.0 * usage.process_cpu_s / usage.wall_s / pids.len() as f64)
 }
 
-fn measure(env: &TestEnv, options: &Options, count: usize, record: &mut dyn FnMut(&str, f64)) -> Result {
+fn measure(
+    env: &TestEnv,
+    options: &Options,
+    mut cluster: Cluster,
+    count: usize,
+    record: &mut dyn FnMut(&str, f64),
+) -> Result {
     let seconds = options.seconds(1, 5);
-    let mut cluster = start_cluster(env, options, "0s")?;
     let (pids, population) = (nodes::pids(&cluster)?, Population::start(&cluster.client)?);
     let usage = measure_all(&pids, || connect(env, &population, count).map(|()| 0))?;
+    let connected = Instant::now();
     record(SETUPS, count as f64 / usage.wall_s);
     record(SETUP_CPU, usage.process_cpu_s * 1e3 / count as f64);
     record(LOST_BEFORE, population.run(|clients| clients.census(PATIENCE))?.lost as f64);
+    wait_for_history(&cluster)?;
+    record(HISTORY_LAG, connected.elapsed().as_secs_f64());
+    record(HISTORY_DROPS, nodes::total(&cluster, "pontoon_history_dropped_total")?);
 
     std::thread::sleep(PAUSE);
     record(IDLE, cpu_percent(&cluster, seconds)?);
@@ -132,6 +169,16 @@ fn measure(env: &TestEnv, options: &Options, count: usize, record: &mut dyn FnMu
     let census = population.run(|clients| clients.census(PATIENCE))?;
     record(RETRIED, census.retried as f64);
     record(LOST, census.lost as f64);
+    Ok(())
+}
+
+/// Waits until no node's history has a backlog, without which the nodes are not idle.
+fn wait_for_history(cluster: &Cluster) -> Result {
+    let started = Instant::now();
+    while nodes::total(cluster, "pontoon_history_backlog")? > 0.0 {
+        ensure!(started.elapsed() < HISTORY_TIMEOUT, "the history does not catch up");
+        std::thread::sleep(PAUSE);
+    }
     Ok(())
 }
 
@@ -188,12 +235,12 @@ fn wait_rebalanced(cluster: &Cluster, edge: Edge) -> Result {
     })
 }
 
-fn table(samples: &Samples, counts: &[usize]) -> Table {
+fn table(samples: &Samples, counts: &[usize], has_history: bool) -> Table {
     let names: Vec<String> = counts.iter().map(usize::to_string).collect();
     let mut columns = vec!["tunnels"];
     columns.extend(names.iter().map(String::as_str));
     columns.push("last / first");
-    let mut table = Table::new(format!("three nodes, DPD off, {CONCURRENCY} set-ups at once"), &columns)
+    let mut table = Table::new(format!("three nodes, DPD off, {}, {CONCURRENCY} set-ups at once", history_label(has_history)), &columns)
         .note(format!(
             "per packet: {LOAD_RATE} echoes per second through all tunnels in turn, two packets each; includes idle CPU"
         ))
@@ -202,7 +249,8 @@ fn table(samples: &Samples, counts: &[usize]) -> Table {
             WATCH_INTERVAL.as_millis()
         ))
         .note(format!("lost: no reply to repeated echoes for {} s", PATIENCE.as_secs()));
-    let costs = [SETUPS, SETUP_CPU, IDLE, MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
+    let costs =
+        [SETUPS, SETUP_CPU, HISTORY_LAG, HISTORY_DROPS, IDLE, MEMORY, PACKET, MACHINE_PACKET, LOAD_LOSS, SAS];
     for figure in [&costs[..], &SILENCES, &[FALSE_TAKEOVERS, LOST_BEFORE, RETRIED, LOST]].concat() {
         let mut row = vec![figure.into()];
         row.extend(names.iter().map(|count| samples.cell(&[count, figure])));

@@ -37,7 +37,7 @@ pub fn cases() -> Vec<&'static str> {
 pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
     let mut tables = Vec::new();
     for count in options.tunnels(&[200], &[100_000]) {
-        let mut cluster = scale::start_cluster(env, options, DPD)?;
+        let mut cluster = scale::start_cluster(env, options, DPD, true)?;
         let population = Population::start(&cluster.client)?;
         scale::connect(env, &population, count)?;
         let mut table =
