@@ -203,7 +203,7 @@ fn check_stale_data(browser: &mut Browser, cluster: &mut Cluster, serving: Edge)
 }
 
 fn many_tunnels(env: &TestEnv) -> Result {
-    /// More than the page lists anew at each poll.
+    /// More than the page searches again at each poll.
     const TUNNELS: usize = 1_010;
     Browser::require()?;
     let spec = ClusterSpec { nodes: 1, ..ClusterSpec::relaxed() };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Scenario;
 use super::certificates::unacceptable;
 use super::eap_mschapv2::{kill_after, settings};
-use super::steps::expect_login_refused;
+use super::steps::{expect_diagnosis, expect_login_refused};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, CertificateAuth, Connected, Gateway};
@@ -81,12 +81,15 @@ fn certificates(env: &TestEnv) -> Result {
 }
 
 fn check_invalid_certificates(bridge: &ClusterFixture, root: &Ca) -> Result {
-    for (what, own) in unacceptable(root, &Ca::root("other")) {
+    // In EAP-TLS, charon sends no certificate that lacks its identity.
+    let causes = ["cert-untrusted", "cert-expired", "cert-missing"];
+    for ((what, own), cause) in unacceptable(root, &Ca::root("other")).into_iter().zip(causes) {
         // Force the identity, as an attacker would. charon otherwise falls back to the certificate's subject.
         let impostor = Connection { local_id: format!("fqdn:{ALICE}"), ..client(&own, root) };
         bridge.client.clear_credentials()?;
         bridge.client.load(&impostor)?;
         expect_login_refused(&bridge.client, bridge.cluster.any()?, "").context(what)?;
+        expect_diagnosis(bridge.cluster.any()?, cause).context(what)?;
     }
     Ok(())
 }
@@ -102,6 +105,7 @@ fn eap_only_authentication(env: &TestEnv) -> Result {
     let other = Ca::root("other").certificate;
     connected.client.load(&Connection { ca: Some(other), ..alice.clone() })?;
     expect_login_refused(&connected.client, &connected.node, "").context("an untrusted gateway")?;
+    expect_diagnosis(&connected.node, "gateway-rejected")?;
 
     connected.client.load(&alice)?;
     connected.client.initiate(ALICE)?;

@@ -52,8 +52,14 @@ fn join_refusals(env: &TestEnv) -> Result {
         "an unauthorized node joined: {members}"
     );
 
+    let (spare, last) = (token(&[])?, token(&[])?);
+    rename(&mut cluster, third, third, second)?;
+    let join = ["join", &first.advertised(), "--token", &spare];
+    expect_exit(cluster.node(third), &join, 1, "give this node another `name`")?;
+    rename(&mut cluster, third, second, third)?;
+
     // A valid join still works after these failures.
-    third_node.cli_ok(&["join", &first.advertised(), "--token", &token(&[])?])?;
+    cluster.node(third).cli_ok(&["join", &first.advertised(), "--token", &last])?;
 
     // A member removed while it was down is refused, although the cluster's CA issued its certificate.
     cluster.kill(third)?;
@@ -61,6 +67,17 @@ fn join_refusals(env: &TestEnv) -> Result {
     cluster.restart(third)?;
     expect_logged(cluster.node(first), "refused a connection", "is no member any more")?;
     expect_logged(cluster.node(third), "", "no member any more")
+}
+
+/// Restarts `edge`, which has the name of `old`, with the name of `new`.
+fn rename(cluster: &mut Cluster, edge: Edge, old: Edge, new: Edge) -> Result {
+    let path = cluster.path(&format!("{edge}/node.toml"));
+    let text = std::fs::read_to_string(&path).context(path.display())?;
+    cluster.kill(edge)?;
+    std::fs::write(&path, text.replace(&format!("\"{old}\""), &format!("\"{new}\"")))
+        .context(path.display())?;
+    cluster.restart(edge)?;
+    eventually(TIMEOUT, || cluster.node(edge).cli_ok(&["status"]).map(drop))
 }
 
 /// Checks that the join fails, with `why` in the command's output and in the node's log.

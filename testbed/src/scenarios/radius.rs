@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, kill_after, settings};
-use super::steps::{certified_gateway, expect_login_refused};
+use super::steps::{certified_gateway, expect_diagnosis, expect_login_refused};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Connected, Gateway};
@@ -98,6 +98,7 @@ fn users(env: &TestEnv) -> Result {
     connected.client.load(&by_password("wonderland"))?;
     expect_login_refused(&connected.client, &connected.node, "received AUTHENTICATION_FAILED")
         .context("a wrong password")?;
+    expect_diagnosis(&connected.node, "radius-rejected")?;
 
     for records in wait_sessions_ended(&server, 2)? {
         let (start, stop) = (&records[0], &records[records.len() - 1]);
@@ -112,7 +113,10 @@ fn users(env: &TestEnv) -> Result {
         ensure!(stop["Acct-Terminate-Cause"] == "User-Request", "{stop:?}");
         ensure!(number(stop, "Acct-Input-Packets")? >= 4, "fewer packets than were sent: {stop:?}");
     }
-    Ok(())
+
+    drop(server);
+    expect_login_refused(&connected.client, &connected.node, "").context("without a server")?;
+    expect_diagnosis(&connected.node, "radius-timeout")
 }
 
 fn groups(env: &TestEnv) -> Result {

@@ -9,7 +9,7 @@ use raft::{Cluster, Opened};
 use super::Scenario;
 use super::eap_mschapv2::{PASSWORD, settings};
 use super::radius::event_timestamp;
-use super::steps::{certified_gateway, expect_login_refused};
+use super::steps::{certified_gateway, expect_diagnosis, expect_login_refused};
 use crate::ensure;
 use crate::fixtures::cluster::ClusterFixture;
 use crate::fixtures::single_node::{ALICE, Connected, Gateway};
@@ -207,6 +207,7 @@ fn store_as_previous_release(node: &Pontoon) -> Result {
 /// Checks that the client fails to authenticate and that an event names `attribute`.
 fn expect_rejection(connected: &Connected, attribute: &str) -> Result {
     expect_login_refused(&connected.client, &connected.node, "").context(attribute)?;
+    expect_diagnosis(&connected.node, "radius-restriction")?;
     eventually(Duration::from_secs(10), || {
         let events = connected.node.cli_ok(&["events"])?;
         ensure!(events.contains(&format!("sent {attribute},")), "no event names {attribute}:\n{events}");

@@ -1,11 +1,13 @@
 //! Steps and checks that several scenarios share.
 
+use std::time::Duration;
+
 use crate::ensure;
 use crate::fixtures::single_node::{ALICE, CertificateAuth, Gateway};
 use crate::net::charon::Charon;
-use crate::net::world::TestEnv;
 use crate::net::world::cluster::{Cluster, Edge};
 use crate::net::world::pontoon::Pontoon;
+use crate::net::world::{TestEnv, eventually};
 use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
@@ -34,6 +36,15 @@ pub fn expect_exit(node: &Pontoon, arguments: &[&str], code: i32, reason: &str) 
     let as_expected = output.code == Some(code) && output.stderr.contains(reason);
     ensure!(as_expected, "{arguments:?} on {}: expected code {code} and {reason:?}: {output:?}", node.name());
     Ok(())
+}
+
+/// Checks that `pontoon diagnose` gives `cause` for alice's latest attempt.
+pub fn expect_diagnosis(node: &Pontoon, cause: &str) -> Result {
+    eventually(Duration::from_secs(40), || {
+        let attempts = &node.json(&["diagnose", ALICE])?["attempts"];
+        ensure!(attempts[0]["cause"] == cause, "expected {cause}: {attempts}");
+        Ok(())
+    })
 }
 
 /// Checks that alice cannot connect, that her client logs `logged`, and that the gateway has no SA.
