@@ -13,6 +13,7 @@ use crate::datapath::destinations::ChildRoutes;
 use crate::datapath::relay::Owner;
 use crate::datapath::traps::Trap;
 use crate::datapath::{DatapathHandle, Stopped, WorkerCommand};
+use crate::runtime::notifications::next_applied;
 
 /// IKE SAs per update of the directory. Workers process packets between updates.
 const SAS_PER_BATCH: usize = 256;
@@ -41,7 +42,7 @@ pub async fn run(
                 let traps = Trap::from_config(&gateway.load());
                 sync.worker.broadcast(|| WorkerCommand::Traps(traps.clone())).await
             }
-            result = applied.recv() => match result {
+            result = next_applied(&mut applied) => match result {
                 Ok(Applied::Command { touched, .. }) => sync.on_applied(&cluster.state(), &touched).await,
                 Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => sync.sync_all(&cluster.state()).await,
                 Err(RecvError::Closed) => return,

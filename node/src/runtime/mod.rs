@@ -10,6 +10,7 @@
 
 pub(crate) mod accept;
 pub mod actor;
+pub mod notifications;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 

@@ -28,6 +28,7 @@ use crate::datapath::WorkerCommand;
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{self, Event};
 use crate::runtime::actor::Mailbox;
+use crate::runtime::notifications::next_applied;
 use crate::segment::inherited::Inherited;
 use crate::segment::migration::wire::Part;
 use crate::segment::{MAILBOX_CAPACITY, Message, NodeContext, SegmentActor};
@@ -175,7 +176,7 @@ impl Supervisor {
                     self.reconcile_all().await;
                     self.broadcast(|| Message::Reconfigured).await;
                 }
-                notification = applied.recv() => match notification {
+                notification = next_applied(&mut applied) => match notification {
                     Ok(Applied::Command { touched, .. }) => self.on_applied(&touched).await,
                     Ok(Applied::Snapshot { .. }) | Err(RecvError::Lagged(_)) => {
                         self.reconcile_all().await;

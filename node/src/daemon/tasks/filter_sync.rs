@@ -20,6 +20,7 @@ use crate::datapath::directory::Directory;
 use crate::datapath::traps::Trap;
 use crate::io::clock::{Clock, SystemClock};
 use crate::observe::{HealthCode, Observe};
+use crate::runtime::notifications::next_applied;
 use crate::steering::Filter;
 use crate::steering::filter_handle::FilterRequest;
 
@@ -58,7 +59,7 @@ pub async fn run(
         }
         observe.clear(HealthCode::SteeringFilter);
         done = tokio::select! {
-            notification = applied.recv() => match notification {
+            notification = next_applied(&mut applied) => match notification {
                 Ok(Applied::Command { touched, .. }) => sync.on_applied(&touched),
                 Ok(_) | Err(RecvError::Lagged(_)) => sync.sync_all(),
                 Err(RecvError::Closed) => return,

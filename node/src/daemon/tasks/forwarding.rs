@@ -32,6 +32,7 @@ use crate::datapath::destinations::ChildRoutes;
 use crate::io::packet::FRAME_LEN_MAX;
 use crate::observe::{HealthCode, Observe};
 use crate::proto::MacAddresses;
+use crate::runtime::notifications::next_applied;
 use crate::steering::Mode;
 use crate::steering::forward::{
     Forwarder, Ingress, Mac, Neighbours, PROBE_INTERVAL, Peers, PerSide, Port, PortWatch, Probe,
@@ -141,7 +142,7 @@ impl Forwarding {
         enforced.mark_changed();
         loop {
             let result = tokio::select! {
-                notification = applied.recv() => match notification {
+                notification = next_applied(&mut applied) => match notification {
                     Err(RecvError::Closed) => return,
                     notification => self.on_applied(notification.ok(), &mut applied),
                 },
@@ -221,7 +222,7 @@ impl Forwarding {
         if members || segments || !is_complete {
             self.sync_neighbours()?;
         }
-        if members && !self.forwarder.is_installed() {
+        if (members || !is_complete) && !self.forwarder.is_installed() {
             return self.reconcile();
         }
         if is_complete { self.sync_sas(&self.cluster.state(), spis) } else { self.sync_all_sas() }

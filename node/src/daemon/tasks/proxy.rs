@@ -13,6 +13,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::cluster::member_watch::MemberWatch;
 use crate::observe::{HealthCode, Observe};
+use crate::runtime::notifications::next_applied;
 use crate::steering::NeighbourProxy;
 
 /// Pause before the proxy is rebuilt after an error.
@@ -37,7 +38,7 @@ pub async fn run(proxy: NeighbourProxy, member: MemberWatch, observe: Observe) {
             observe.clear(HealthCode::NeighbourProxy);
         }
         done = tokio::select! {
-            notification = applied.recv() => match notification {
+            notification = next_applied(&mut applied) => match notification {
                 Ok(Applied::Command { touched, .. }) => sync.on_applied(&cluster.state(), &touched),
                 Ok(_) | Err(RecvError::Lagged(_)) => sync.sync_all(&cluster.state()),
                 Err(RecvError::Closed) => return,
