@@ -152,10 +152,11 @@ pub const FOLLOW_UP_MS: u64 = 20_000;
 
 /// The recovery of stale SAs after a discontinuity (`ike::recovery`).
 pub mod recovery {
-    /// IKE SAs of one segment that wait for a commit or a first response at the same time.
-    pub const CONCURRENT_MAX: usize = 4;
+    /// IKE SAs of one segment that wait for a commit or a first response at the same time. All segments
+    /// share one log: with more, a saturated cluster responds later than `RETRANSMIT_FIRST_MS`.
+    pub const CONCURRENT_MAX: usize = 2;
     /// No further peer is probed while this many recoveries of a segment are in progress or wait for their turn.
-    pub const BACKLOG_MAX: usize = 2 * CONCURRENT_MAX;
+    pub const BACKLOG_MAX: usize = 8;
     /// Message IDs that the first rounds of probes cover. The last one is about 34 hours of DPD every 30 s.
     pub const WIDTHS: [u32; 4] = [2, 32, 256, 4_096];
     /// The longest pause between two rounds.
@@ -164,6 +165,8 @@ pub mod recovery {
     pub const PROBE_BATCH: u32 = 32;
     /// The average time between two probes of one segment.
     pub const PROBE_INTERVAL_MS: u64 = 3;
+    /// The pause after the first probes of an IKE SA. It limits how many more are probed before the responses arrive.
+    pub const START_INTERVAL_MS: u64 = 30;
     /// Retransmissions of a request before higher message IDs are probed again.
     pub const QUIET_ROUNDS: u32 = 2;
     /// How long a silent peer is probed. Switches and uplinks may return minutes after a power cut.
@@ -174,8 +177,6 @@ pub mod recovery {
     pub const REQUEST_TIMEOUT_MS: u64 = 60_000;
     /// How long Deletes are sent for a stale IKE SA that is replaced or closing.
     pub const CLOSING_TIMEOUT_MS: u64 = 10_000;
-    /// How long no rekey starts in a segment that is about to move. If the move fails, recovery resumes after this time.
-    pub const MOVE_PAUSE_MS: u64 = 8_000;
     /// The wait after a refused commit or request.
     pub const RETRY_MS: u64 = 1_000;
     /// Refused rekeys after which a stale IKE SA is deleted.

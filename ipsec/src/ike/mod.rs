@@ -118,6 +118,8 @@ pub trait View {
     fn is_stale_ike(&self, spi: Spi) -> bool;
     /// Like `is_stale_ike`, for the Child SA with this inbound SPI, even after a new IKE SA has inherited it.
     fn is_stale_child(&self, spi: ChildSpi) -> bool;
+    /// Returns true if the last request on this stale IKE SA was made after the last discontinuity, by any owner.
+    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool;
     /// Picks an address of `pool` for `peer`: its previous one if possible, else `requested` if free, else any free one
     /// of that family.
     fn free_address(

@@ -17,13 +17,13 @@ mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::limits::recovery::{BACKLOG_MAX, CONCURRENT_MAX, MOVE_PAUSE_MS};
+use crate::limits::recovery::{BACKLOG_MAX, CONCURRENT_MAX, START_INTERVAL_MS};
 use crate::record::IkeRecord;
 use crate::types::{Millis, Spi};
 
 use super::{Action, Context, Endpoint, Event};
 use children::StaleChildren;
-use ike_sa::StaleIke;
+use ike_sa::{StaleIke, has_fresh_request};
 
 /// The unfinished recoveries of one segment.
 #[derive(Default)]
@@ -35,8 +35,6 @@ pub(super) struct Recovery {
     children: BTreeMap<Spi, StaleChildren>,
     /// No probe is sent before this time.
     next_probe: Millis,
-    /// Nothing is committed for a stale IKE SA before this time.
-    paused_until: Millis,
 }
 
 /// In order of priority: a recovery in progress is finished first.
@@ -44,6 +42,7 @@ pub(super) struct Recovery {
 enum TaskKind {
     ReplaceChild,
     Commit,
+    Retransmit,
     Probe,
 }
 
@@ -68,7 +67,8 @@ impl Recovery {
             stale.update(record, ctx.now);
         } else {
             self.queue.insert((!self.queue.contains(&(false, record.spi)), record.spi));
-            if !StaleIke::is_recoverable(record, ctx) {
+            // A rekey that an earlier owner began is finished at once, before the peer forgets the old IKE SA.
+            if !StaleIke::is_recoverable(record, ctx) || has_fresh_request(record, ctx) {
                 self.start(record, ctx);
             }
         }
@@ -103,18 +103,6 @@ impl Endpoint {
         }
     }
 
-    /// Starts no rekey of a stale IKE SA for a while, because the segment is about to move. The next owner may not use the
-    /// response to such a rekey, and the peer would be left with an IKE SA that no node knows.
-    pub fn pause_recovery(&mut self, ctx: &Context<'_>) {
-        self.recovery.paused_until = ctx.now.after(MOVE_PAUSE_MS);
-    }
-
-    /// Returns true if a stale IKE SA waits for a commit, or for the response to a request not yet retransmitted.
-    pub fn is_rekeying_stale(&self) -> bool {
-        let busy = |spi| self.sas.get(spi).is_some_and(|sa| sa.busy);
-        self.recovery.ike.iter().any(|(spi, stale)| busy(spi) || stale.awaits_first_response())
-    }
-
     /// Runs the most urgent task that is due, if any.
     pub(super) fn recover(&mut self, ctx: &mut Context<'_>) -> Option<Action> {
         // Each task postpones or removes itself, so this loop terminates.
@@ -125,7 +113,8 @@ impl Endpoint {
                 self.refresh(spi, ctx);
                 continue;
             };
-            if !self.recovery.ike.contains_key(&spi) && kind == TaskKind::Probe {
+            let is_start = !self.recovery.ike.contains_key(&spi) && kind == TaskKind::Probe;
+            if is_start {
                 // The queue goes before the later rounds of those that have not answered.
                 self.recovery.ike.values_mut().for_each(|stale| stale.extend_search(ctx.now));
                 self.recovery.start(&record, ctx);
@@ -134,8 +123,11 @@ impl Endpoint {
             let verdict = match kind {
                 TaskKind::ReplaceChild => self.replace_stale_child(&record, ctx),
                 TaskKind::Commit => self.advance_stale(&record, ctx),
-                TaskKind::Probe => self.probe(&record, ctx),
+                TaskKind::Retransmit | TaskKind::Probe => self.probe(&record, ctx),
             };
+            if is_start {
+                self.recovery.next_probe = ctx.now.after(START_INTERVAL_MS);
+            }
             if verdict.is_some() {
                 return verdict;
             }
@@ -149,9 +141,8 @@ impl Endpoint {
 
     fn start_of(&self, task: &Task) -> Millis {
         match task.kind {
-            TaskKind::Probe => task.at.max(self.recovery.next_probe),
-            TaskKind::Commit => task.at.max(self.recovery.paused_until),
-            TaskKind::ReplaceChild => task.at,
+            TaskKind::Retransmit | TaskKind::Probe => task.at.max(self.recovery.next_probe),
+            TaskKind::ReplaceChild | TaskKind::Commit => task.at,
         }
     }
 
@@ -162,15 +153,22 @@ impl Endpoint {
             self.recovery.children.iter().filter_map(|(&spi, stale)| Some((spi, stale, self.sas.get(&spi)?)));
         let active = ike.clone().filter(|(_, stale, sa)| sa.busy || stale.awaits_first_response()).count()
             + new_sas.clone().filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response()).count();
-        let waiting = ike.clone().filter(|(_, stale, sa)| !sa.busy && stale.has_answered()).count()
-            + new_sas.clone().filter(|(.., sa)| !sa.busy && sa.timers.is_idle()).count();
-        let may_search = active + waiting < BACKLOG_MAX;
+        let backlog = ike
+            .clone()
+            .filter(|(_, stale, sa)| sa.busy || stale.has_answered() || stale.is_retransmitting())
+            .count()
+            + new_sas
+                .clone()
+                .filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response() || sa.timers.is_idle())
+                .count();
+        let may_search = backlog < BACKLOG_MAX;
         let of_ike = ike.filter(|(.., sa)| !sa.busy).flat_map(move |(spi, stale, sa)| {
             let silent = !stale.peer_active && stale.is_searching();
             let task = move |kind, at| Task { kind, silent, at, spi };
             let probe = stale.probe_at().filter(|_| may_search || !stale.is_searching());
             let commit = task(TaskKind::Commit, stale.commit_at(&sa.timers));
-            probe.map(|at| task(TaskKind::Probe, at)).into_iter().chain([commit])
+            let kind = if stale.is_retransmitting() { TaskKind::Retransmit } else { TaskKind::Probe };
+            probe.map(|at| task(kind, at)).into_iter().chain([commit])
         });
         let first = self.recovery.queue.first().filter(|_| may_search);
         let first = first.map(|&(silent, spi)| Task { kind: TaskKind::Probe, silent, at: Millis(0), spi });
@@ -181,10 +179,9 @@ impl Endpoint {
                 at: stale.not_before,
                 spi,
             });
-        of_ike
-            .chain(of_children)
-            .chain(first)
-            .filter(move |task| task.kind == TaskKind::Probe || active < CONCURRENT_MAX)
+        of_ike.chain(of_children).chain(first).filter(move |task| {
+            matches!(task.kind, TaskKind::Retransmit | TaskKind::Probe) || active < CONCURRENT_MAX
+        })
     }
 }
 

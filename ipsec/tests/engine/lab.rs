@@ -62,6 +62,8 @@ pub struct Lab {
 pub struct Stale {
     pub ike: BTreeSet<Spi>,
     pub children: BTreeSet<ChildSpi>,
+    /// The IKE SAs with a request since the discontinuity.
+    pub requested: BTreeSet<Spi>,
 }
 
 struct LabView<'a> {
@@ -100,6 +102,9 @@ impl View for LabView<'_> {
     }
     fn is_stale_child(&self, spi: ChildSpi) -> bool {
         self.stale.children.contains(&spi)
+    }
+    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool {
+        self.stale.requested.contains(&spi)
     }
     fn free_address(&self, pool: &Pool, _: &Identity, requested: Option<IpAddr>, v4: bool) -> Option<IpAddr> {
         let accepted: BTreeSet<IpAddr> =
@@ -378,6 +383,9 @@ impl Lab {
             return Err(Refusal::Deposed);
         }
         let writes = change.apply(&|spi| self.records.get(&spi).cloned())?;
+        if change.steps.iter().any(|step| matches!(step, ipsec::record::Step::Requested(_))) {
+            self.stale.requested.insert(change.spi);
+        }
         let touched: Vec<Spi> = writes.keys().copied().collect();
         let ended = writes.iter().filter(|(_, record)| record.is_none());
         self.tombstones.extend(ended.map(|(&spi, _)| (spi, Arc::new(change.tombstone(spi)))));

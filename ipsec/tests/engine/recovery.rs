@@ -10,9 +10,9 @@ use ipsec::client::{self, Client, EndReason};
 use ipsec::datagram::Datagram;
 use ipsec::ike::{DropReason, Event, SaCommand};
 use ipsec::limits::recovery::{
-    BACKLOG_MAX, CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, PROBE_INTERVAL_MS, TIMEOUT_MS,
+    BACKLOG_MAX, CLOSING_TIMEOUT_MS, CONCURRENT_MAX, INITIATOR_TIMEOUT_MS, START_INTERVAL_MS, TIMEOUT_MS,
 };
-use ipsec::limits::{LIVENESS_BURST, LIVENESS_DEFERRALS_MAX};
+use ipsec::limits::{LIVENESS_BURST, LIVENESS_DEFERRALS_MAX, RETRANSMIT_FIRST_MS};
 use ipsec::policy::Start;
 use ipsec::record::{CloseReason, IkeRecord, Path, Phase};
 use ipsec::types::{Epoch, Millis, Spi};
@@ -38,6 +38,7 @@ fn restore(lab: &mut Lab, Backup(records, epoch): &Backup) {
     lab.tombstones.clear();
     lab.stale.ike.extend(records.keys());
     lab.stale.children.extend(records.values().flat_map(|record| &record.children).map(|child| child.spi_in));
+    lab.stale.requested.clear();
     lab.events.clear();
     lab.drops.clear();
     lab.take_over();
@@ -291,8 +292,7 @@ fn a_replaced_sa_is_removed_and_its_successor_recovered() {
     assert_recovered(&lab, &client);
 }
 
-/// The owner fails after each message that it sends, whether delivered or lost. If the peer has accepted the IKE SA
-/// rekey, the new owner may not use the response, and closes the SA.
+/// The owner fails after each message that it sends, whether delivered or lost.
 #[test]
 fn a_new_owner_continues_the_recovery() {
     for (exchanges, delivered) in (0..4).flat_map(|count| [(count, false), (count, true)]) {
@@ -310,33 +310,30 @@ fn a_new_owner_continues_the_recovery() {
         }
         lab.take_over();
         run(&mut lab, Some(&mut client), 20_000);
-        if (exchanges, delivered) == (1, true) {
-            assert_eq!((lab.records.len(), failures(&lab).len()), (0, 1));
-        } else {
-            lab.assert_in_sync(&client);
-            assert_nothing_stale(&lab);
-        }
+        lab.assert_in_sync(&client);
+        assert_nothing_stale(&lab);
+        assert_eq!(failures(&lab), [""; 0]);
     }
 }
 
 #[test]
-fn a_planned_move_waits_for_a_rekey_and_starts_none() {
-    for rekey_sent in [false, true] {
-        let (mut lab, mut client) = connected();
-        let backup = back_up(&mut lab);
-        restore(&mut lab, &backup);
-        let probes = lab.sleep(0);
-        let response = lab.client_handle(&mut client, &probes);
-        lab.deliver(&response[0]);
-        let rekey = if rekey_sent { lab.sleep(0) } else { Vec::new() };
-        lab.engine(|endpoint, ctx| endpoint.pause_recovery(ctx));
-        assert_eq!(lab.engine(|endpoint, _| endpoint.is_rekeying_stale()), rekey_sent);
-        lab.continue_with(&mut client, &rekey);
-        assert!(!lab.engine(|endpoint, _| endpoint.is_rekeying_stale()));
-        assert_eq!(lab.stale.ike.contains(&lab.only().spi), !rekey_sent);
-        lab.take_over();
-        run(&mut lab, Some(&mut client), 1_000);
-        assert_recovered(&lab, &client);
+fn response_to_a_recovery_rekey_is_not_used_after_a_second_discontinuity() {
+    let (mut lab, mut client) = connected();
+    let backup = back_up(&mut lab);
+    restore(&mut lab, &backup);
+    let probes = lab.sleep(0);
+    let response = lab.client_handle(&mut client, &probes);
+    lab.deliver(&response[0]);
+    let rekey = lab.sleep(0);
+    let (second, stale) = (back_up(&mut lab), lab.only().spi);
+    let recorded = lab.client_handle(&mut client, &rekey);
+    lab.settle(&mut client, recorded.clone());
+    assert_ne!(lab.only().spi, stale);
+    restore(&mut lab, &second);
+    for _ in 0..3 {
+        lab.deliver(&recorded[0]);
+        lab.sleep(0);
+        assert_eq!(lab.only().spi, stale);
     }
 }
 
@@ -369,7 +366,7 @@ fn commits_are_bounded_and_active_peers_go_first() {
     lab.deliver(&request[0]);
     lab.hold = true;
     for at in 0..clients.len() {
-        let probes = lab.sleep(2 * PROBE_INTERVAL_MS);
+        let probes = lab.sleep(START_INTERVAL_MS);
         assert_eq!(probes.len(), 2, "probes are paced");
         let header = Header::peek(&probes[0].octets).unwrap();
         assert_eq!((header.sender_spi() == last, header.exchange), (at == 0, ExchangeType::INFORMATIONAL));
@@ -414,7 +411,7 @@ fn slow_commits_stop_the_probes_and_cause_no_timeout() {
     let backup = back_up(&mut lab);
     restore(&mut lab, &backup);
     lab.hold = true;
-    let probes: usize = (0..100).map(|_| serve(&mut lab, &mut clients, 2 * PROBE_INTERVAL_MS).len()).sum();
+    let probes: usize = (0..100).map(|_| serve(&mut lab, &mut clients, START_INTERVAL_MS).len()).sum();
     assert_eq!(probes, 2 * BACKLOG_MAX);
     assert!(lab.sleep(2 * TIMEOUT_MS).is_empty());
 
@@ -423,6 +420,30 @@ fn slow_commits_stop_the_probes_and_cause_no_timeout() {
     (0..100).for_each(|_| drop(serve(&mut lab, &mut clients, 100)));
     assert_eq!(failures(&lab), [""; 0]);
     assert_eq!(lab.events.iter().filter(|event| matches!(event, Event::Recovered { .. })).count(), 20);
+}
+
+#[test]
+fn lost_rekey_is_retransmitted_before_queued_peers_are_probed() {
+    const CLIENTS: usize = 60;
+    let mut lab = Lab::new();
+    lab.gateway.pools[0].addresses[0].prefix = 16;
+    let mut clients: Vec<Client> =
+        (0..CLIENTS).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let backup = back_up(&mut lab);
+    restore(&mut lab, &backup);
+    for &spi in backup.0.keys() {
+        lab.engine(|endpoint, ctx| endpoint.prioritize_recovery(spi, ctx));
+    }
+    let probes = lab.sleep(0);
+    let responses: Vec<Datagram> = clients.iter_mut().flat_map(|it| lab.client_handle(it, &probes)).collect();
+    lab.deliver(&responses[0]);
+    let lost = Header::peek(&lab.sleep(0)[0].octets).unwrap();
+    assert_eq!(lost.exchange, ExchangeType::CREATE_CHILD_SA);
+    for _ in 0..RETRANSMIT_FIRST_MS / START_INTERVAL_MS + 2 {
+        serve(&mut lab, &mut clients, START_INTERVAL_MS);
+    }
+    assert!(!lab.records.contains_key(&lost.sender_spi()));
+    assert!(backup.0.keys().any(|spi| lab.records.contains_key(spi)), "the queue is not empty yet");
 }
 
 #[test]

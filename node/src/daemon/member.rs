@@ -39,10 +39,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the leader checks the placement, in addition to checking on each change.
 const PLACEMENT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Segment counts are not evened out while this many SAs are stale. Their recovery keeps the nodes so busy that a move
-/// can overtake the response to a rekey, which loses the tunnel.
-const REBALANCE_STALE_MAX: usize = 2_000;
-
 /// The cookie secret length that the replicated state requires.
 const COOKIE_SECRET_LEN: usize = 32;
 
@@ -238,7 +234,7 @@ async fn run_placement(
         for assign in plan.orphans {
             propose(&cluster, Command::Assign(assign)).await;
         }
-        scheduler.start(plan.moves, count_lock.is_ok() && state.stale().len() < REBALANCE_STALE_MAX);
+        scheduler.start(plan.moves, count_lock.is_ok());
         drop(count_lock);
         for set in plan.standbys {
             propose(&cluster, Command::SetStandby(set)).await;

@@ -4,7 +4,7 @@ use ipsec::datagram::Datagram;
 use ipsec::ike::{SaCommand, StartTrigger};
 use ipsec::types::{ChildSpi, Spi};
 use raft::state::{BlockRequest, NodeId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::migration::wire::Part;
 
@@ -30,8 +30,6 @@ pub enum Message {
         caller: StartTrigger,
         answer: Option<oneshot::Sender<bool>>,
     },
-    /// Announces a planned move. The sender is dropped once no rekey of a stale IKE SA is pending.
-    PauseRecovery(mpsc::Sender<()>),
     /// Closes the segment for a planned move to another node. This is the actor's last message.
     Close {
         to: NodeId,

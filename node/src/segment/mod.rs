@@ -87,8 +87,6 @@ pub struct SegmentActor {
     half_open_reported: i64,
     accounts: Accounts,
     meters: Meters,
-    /// From `Message::PauseRecovery`.
-    waiting_move: Option<mpsc::Sender<()>>,
 }
 
 /// The result of a background task of the actor.
@@ -169,7 +167,6 @@ impl SegmentActor {
             half_open_reported: 0,
             accounts: Accounts::new(*guard),
             meters: Meters::new(guard.epoch, state, migrated),
-            waiting_move: None,
         };
         if state.holds(guard) {
             actor.accounts.resume(&actor.context, state, migrated);
@@ -271,7 +268,6 @@ impl SegmentActor {
                 () = sleep_until_deadline(timeout) => {}
             }
             self.handle_timeouts().await;
-            self.waiting_move.take_if(|_| !self.endpoint.is_rekeying_stale());
             self.mirror();
             self.accounts.tick(&self.context);
             self.report_half_open();
@@ -309,10 +305,6 @@ impl SegmentActor {
                 if let Some(action) = action {
                     self.execute(action).await;
                 }
-            }
-            Message::PauseRecovery(waiting) => {
-                self.engine(|endpoint, ctx| endpoint.pause_recovery(ctx));
-                self.waiting_move = Some(waiting);
             }
             Message::UnknownSpi(child) => self.unknown_spi(child),
             Message::Command(command, answer) => {

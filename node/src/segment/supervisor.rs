@@ -110,9 +110,6 @@ impl std::fmt::Debug for Mailboxes {
 /// A request from a planned move (`migration`).
 #[derive(Debug)]
 pub enum SupervisorRequest {
-    /// Pauses the recovery of stale SAs in these segments. All clones of `waiting` are dropped once no rekey is
-    /// pending.
-    PauseRecovery { segments: Vec<Segment>, waiting: mpsc::Sender<()> },
     /// Stops the actors of these segments, in the given epochs, and returns the state for the next owner. Omits
     /// segments that are not served in that epoch or whose actor fails.
     Close { segments: Vec<(Segment, Epoch)>, to: NodeId, answer: oneshot::Sender<Vec<Part>> },
@@ -367,12 +364,6 @@ impl Supervisor {
 
     async fn handle_request(&mut self, request: SupervisorRequest) {
         match request {
-            SupervisorRequest::PauseRecovery { segments, waiting } => {
-                for mailbox in segments.into_iter().filter_map(|segment| self.mailboxes.get(segment)) {
-                    let pause = Message::PauseRecovery(waiting.clone());
-                    tokio::spawn(async move { mailbox.send(pause).await });
-                }
-            }
             SupervisorRequest::Close { segments, to, answer } => {
                 let mut parts = JoinSet::new();
                 for (segment, epoch) in segments {

@@ -128,6 +128,10 @@ impl View for SegmentView<'_> {
         self.state.stale().has_child(spi)
     }
 
+    fn has_requested_since_discontinuity(&self, spi: Spi) -> bool {
+        self.state.stale().has_requested(spi)
+    }
+
     fn free_address(
         &self,
         pool: &Pool,

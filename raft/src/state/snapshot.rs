@@ -134,6 +134,7 @@ impl State {
         pb::Stale {
             ike: self.stale.has_ike(sa.spi).then_some(sa.spi.0),
             children: children.filter(|child| self.stale.has_child(*child)).map(|child| child.0).collect(),
+            requested: self.stale.has_requested(sa.spi),
             ..pb::Stale::default()
         }
     }
@@ -199,11 +200,12 @@ impl SnapshotDecoder {
     pub fn push(&mut self, record: &[u8]) -> std::result::Result<(), SnapshotError> {
         let message = strip_format(record)?;
         let message = pb::Record::decode(message).map_err(|_| DecodeError::Malformed("a snapshot record"))?;
-        if let Some(pb::Stale { era, processes, ike, children }) = message.stale {
+        if let Some(pb::Stale { era, processes, ike, children, requested }) = message.stale {
             let stale = &mut self.state.stale;
             stale.era = stale.era.max(era);
             stale.processes.extend(processes.into_iter().map(Incarnation));
             stale.ike.extend(ike.map(Spi));
+            stale.requested.extend(ike.filter(|_| requested).map(Spi));
             stale.children.extend(children.into_iter().map(ChildSpi));
         }
         match (self.position, message.kind.ok_or(DecodeError::Unknown)?) {

@@ -5,7 +5,7 @@
 //! compute the same state.
 
 use imbl::OrdSet;
-use ipsec::record::{Change, IkeRecord};
+use ipsec::record::{Change, IkeRecord, Step};
 use ipsec::types::{ChildSpi, Incarnation, Spi};
 
 use super::State;
@@ -17,6 +17,8 @@ pub struct Stale {
     pub(super) processes: OrdSet<Incarnation>,
     pub(super) ike: OrdSet<Spi>,
     pub(super) children: OrdSet<ChildSpi>,
+    /// The members of `ike` whose last request was made in this era.
+    pub(super) requested: OrdSet<Spi>,
 }
 
 impl Stale {
@@ -40,6 +42,12 @@ impl Stale {
         self.children.contains(&spi_in)
     }
 
+    /// Returns whether the last request on a stale IKE SA was made after the discontinuity. No lost history has a
+    /// response to it, so any owner may conclude it.
+    pub fn has_requested(&self, spi: Spi) -> bool {
+        self.requested.contains(&spi)
+    }
+
     /// Returns the total number of stale IKE SAs and Child SAs.
     pub fn len(&self) -> usize {
         self.ike.len() + self.children.len()
@@ -51,6 +59,7 @@ impl Stale {
 
     fn add(&mut self, record: &IkeRecord) {
         self.ike.insert(record.spi);
+        self.requested.remove(&record.spi);
         self.children.extend(record.children.iter().map(|child| child.spi_in));
     }
 
@@ -64,14 +73,22 @@ impl Stale {
                 }
             }
             match after.get(spi) {
-                None => drop(self.ike.remove(&spi)),
+                None => {
+                    self.ike.remove(&spi);
+                    self.requested.remove(&spi);
+                }
                 Some(record) if self.has_process(change.guard.incarnation) => {
                     // Skip superseded SAs of other segments: their owners still have valid counters.
                     if spi.segment() == change.guard.segment {
                         self.add(record);
                     }
                 }
-                Some(_) => {}
+                Some(_) => {
+                    let is_request = |step: &Step| matches!(step, Step::Requested(_));
+                    if spi == change.spi && self.has_ike(spi) && change.steps.iter().any(is_request) {
+                        self.requested.insert(spi);
+                    }
+                }
             }
         }
     }

@@ -13,6 +13,7 @@ mod certificates;
 mod chaos_runs;
 mod checker_self_test;
 mod cloud_vm;
+mod cold_start;
 mod config_enforceable;
 mod config_revokes_access;
 mod config_size;
@@ -196,6 +197,7 @@ pub fn all() -> Vec<Scenario> {
         ipsec_conf::LIST,
         restore_node::LIST,
         restore_cluster::LIST,
+        cold_start::LIST,
         disasters::LIST,
         radius_restrictions::LIST,
         systemd_late_address::LIST,

@@ -5,8 +5,8 @@
 //! | message | effect |
 //! |---|---|
 //! | request | dropped; the SA is recovered before those of silent peers |
-//! | response to a probe, or to a request from before this engine | raises the lower bound of `Search`; its payloads are not read |
-//! | response to a request of this engine | concluded as usual; our fresh nonce and key share make any resulting keys new |
+//! | response to a probe, or to a request from before the discontinuity | raises the lower bound of `Search`; its payloads are not read |
+//! | response to a later request | concluded as usual; our fresh nonce and key share make any resulting keys new |
 //!
 //! Probes are not committed: they change no state, and their IVs are random. They are the one exception to I3.
 
@@ -34,10 +34,10 @@ pub(super) struct StaleIke {
     /// A request from the peer, or a packet for one of the Child SAs, has arrived.
     pub peer_active: bool,
     search: Search,
-    /// Requests from this ID on were made by this engine. An earlier one may have been answered in the lost history, and the
+    /// Requests from this ID on were made after the discontinuity. An earlier one may have been answered in the lost history, and the
     /// recorded response would derive the keys of that history again.
-    first_own: MessageId,
-    /// The ID of this engine's outstanding request.
+    first_fresh: MessageId,
+    /// The ID of the outstanding request, if it is fresh.
     request: Option<MessageId>,
     /// The SA is replaced or closing. Probes are Deletes then, and any response ends it.
     ending: bool,
@@ -72,7 +72,7 @@ impl StaleIke {
         StaleIke {
             peer_active,
             search: Search::new(floor, ctx.now),
-            first_own: record.next_request,
+            first_fresh: if has_fresh_request(record, ctx) { floor } else { record.next_request },
             request: None,
             ending: false,
             timeout_ms,
@@ -84,7 +84,7 @@ impl StaleIke {
 
     /// Updates the state after a commit.
     pub fn update(&mut self, record: &IkeRecord, now: Millis) {
-        let request = self.own_request(record).map(|request| request.message_id);
+        let request = self.fresh_request(record).map(|request| request.message_id);
         match (std::mem::replace(&mut self.request, request), request) {
             (before, Some(id)) if before != request => {
                 self.search.requested(id, now);
@@ -121,6 +121,10 @@ impl StaleIke {
         self.search.awaits_first_response()
     }
 
+    pub fn is_retransmitting(&self) -> bool {
+        self.search.is_retransmitting()
+    }
+
     /// Returns true if the peer has answered a probe, and the next request is due.
     pub fn has_answered(&self) -> bool {
         self.search.found
@@ -151,9 +155,14 @@ impl StaleIke {
         at.max(self.not_before)
     }
 
-    fn own_request<'a>(&self, record: &'a IkeRecord) -> Option<&'a Outstanding> {
-        record.outstanding.as_ref().filter(|request| request.message_id >= self.first_own)
+    fn fresh_request<'a>(&self, record: &'a IkeRecord) -> Option<&'a Outstanding> {
+        record.outstanding.as_ref().filter(|request| request.message_id >= self.first_fresh)
     }
+}
+
+/// Returns true if the IKE SA has an outstanding request that was made after the discontinuity.
+pub(super) fn has_fresh_request(record: &IkeRecord, ctx: &Context<'_>) -> bool {
+    record.outstanding.is_some() && ctx.view.has_requested_since_discontinuity(record.spi)
 }
 
 impl Endpoint {
@@ -175,7 +184,7 @@ impl Endpoint {
             return Err(DropReason::Stale);
         }
         let stale = self.recovery.ike.get_mut(&record.spi).ok_or(DropReason::Stale)?;
-        let request = stale.own_request(record).and_then(|request| Header::peek(&request.octets));
+        let request = stale.fresh_request(record).and_then(|request| Header::peek(&request.octets));
         if request.is_some_and(|it| (it.message_id, it.exchange) == (header.message_id, header.exchange)) {
             if sa.busy {
                 return Err(DropReason::Busy);
@@ -196,12 +205,12 @@ impl Endpoint {
         Ok(Action::Wait)
     }
 
-    /// Sends the next batch of probes. This engine's outstanding request goes first, in place of the probe with its ID.
+    /// Sends the next batch of probes. A fresh outstanding request goes first, in place of the probe with its ID.
     pub(super) fn probe(&mut self, record: &IkeRecord, ctx: &Context<'_>) -> Option<Action> {
         let stale = self.recovery.ike.get_mut(&record.spi)?;
         let batch = stale.search.next_batch(ctx.now);
         self.recovery.next_probe = ctx.now.after(PROBE_INTERVAL_MS * batch.len() as u64);
-        let request = stale.own_request(record).filter(|request| batch.contains(&request.message_id.0));
+        let request = stale.fresh_request(record).filter(|request| batch.contains(&request.message_id.0));
         let payloads = if stale.ending { delete_ike } else { liveness_request };
         let mut datagrams =
             request.map(|request| mobike::retransmissions(record, request)).unwrap_or_default();

@@ -57,6 +57,11 @@ impl Search {
         !self.found && self.quiet_rounds == QUIET_ROUNDS
     }
 
+    /// Returns true from `requested` until the response or the last retransmission before the search resumes.
+    pub fn is_retransmitting(&self) -> bool {
+        !self.found && self.quiet_rounds > 0
+    }
+
     /// Starts again with the narrowest round, at once.
     pub fn restart(&mut self, now: Millis) {
         if self.quiet_rounds == 0 {

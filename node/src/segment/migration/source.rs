@@ -4,7 +4,7 @@ use crypto::rng::{OsRng, Rng};
 use ipsec::types::{Epoch, Incarnation, Segment};
 use raft::ProposeError;
 use raft::state::{Assign, Cause, Command, NodeId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::wire::{MigrateRequest, Part};
 use super::{Migrator, STEP_TIMEOUT};
@@ -57,9 +57,6 @@ impl Migrator {
         if to == self.cluster.node() {
             return Err("the target already owns the segments".into());
         }
-        if !state.stale().is_empty() {
-            self.pause_recovery(&segments).await;
-        }
         self.record_forwarded(&segments).await?;
         let incarnation = match self.call(to, &MigrateRequest::open(&segments), STEP_TIMEOUT).await {
             // Use the incarnation that now holds the packets; its start may not be applied locally yet.
@@ -88,16 +85,6 @@ impl Migrator {
                 if self.are_all_owned_by(to, &segments) { Ok(()) } else { Err(why) }
             }
             Err(error) => Err(self.abort_transfer(to, &segments, error.to_string()).await),
-        }
-    }
-
-    /// Waits for pending rekeys of stale IKE SAs to finish, because the next owner may not use their responses.
-    async fn pause_recovery(&self, segments: &[(Segment, Epoch)]) {
-        let (waiting, mut finished) = mpsc::channel(1);
-        let segments = segments.iter().map(|&(segment, _)| segment).collect();
-        self.supervisor.send(SupervisorRequest::PauseRecovery { segments, waiting }).await;
-        if tokio::time::timeout(STEP_TIMEOUT, finished.recv()).await.is_err() {
-            tracing::warn!("moving segments while a stale IKE SA is being rekeyed");
         }
     }
 

@@ -1,6 +1,6 @@
 //! Tests of which SAs a discontinuity marks as stale, and for how long.
 
-use ipsec::record::CloseReason;
+use ipsec::record::{CloseReason, Outstanding, Purpose};
 
 use super::*;
 
@@ -48,11 +48,32 @@ fn sa_created_by_stale_process_is_stale() {
     assert!(world.state.stale().has_ike(BOB) && world.state.stale().has_child(child_spi(SEG, 2)));
 }
 
+fn request(world: &mut World, spi: Spi) {
+    let message_id = world.state.record(spi).expect("the SA exists").next_request;
+    let request = Outstanding { message_id, octets: vec![7], purpose: Purpose::Liveness };
+    world.apply_ok(world.sa(spi, vec![Step::Requested(Box::new(request))]));
+}
+
+#[test]
+fn request_counts_only_from_a_new_process_and_until_the_next_discontinuity() {
+    let mut world = after_discontinuity();
+    request(&mut world, ALICE);
+    assert!(!world.state.stale().has_requested(ALICE));
+
+    let mut world = after_discontinuity();
+    restart(&mut world);
+    request(&mut world, ALICE);
+    assert!(world.state.stale().has_requested(ALICE));
+    world.state.enter_era(6);
+    assert!(!world.state.stale().has_requested(ALICE));
+}
+
 #[test]
 fn snapshot_keeps_the_table_outside_the_digest() {
     let mut world = after_discontinuity();
     restart(&mut world);
     world.establish(BOB, child_spi(SEG, 2), "bob", &[]);
+    request(&mut world, ALICE);
     let mut bytes = Vec::new();
     world.state.encode_snapshot(&mut bytes).expect("writing to a Vec cannot fail");
     let read = State::decode_snapshot(&mut bytes.as_slice()).expect("the snapshot decodes");
