@@ -173,7 +173,7 @@ fn measure(
 }
 
 /// Waits until no node's history has a backlog, without which the nodes are not idle.
-fn wait_for_history(cluster: &Cluster) -> Result {
+pub fn wait_for_history(cluster: &Cluster) -> Result {
     let started = Instant::now();
     while nodes::total(cluster, "pontoon_history_backlog")? > 0.0 {
         ensure!(started.elapsed() < HISTORY_TIMEOUT, "the history does not catch up");

@@ -62,6 +62,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
 fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32) -> Result<Figures> {
     let term = || cluster.any()?.metric("pontoon_raft_term", "");
     let (first_takeovers, first_term) = (nodes::takeovers(cluster)?, term()?);
+    scale::wait_for_history(cluster)?;
     let mut percents = Vec::new();
     for start in (0..seconds).step_by(PROGRESS_SECONDS as usize) {
         let step = PROGRESS_SECONDS.min(seconds - start);
@@ -99,6 +100,7 @@ fn cold_start(cluster: &mut Cluster, population: &Population) -> Result<Figures>
         ("recovery of the first tunnel, s", quantile(&delays, 0.0).into()),
         ("recovery of half of the tunnels, s", quantile(&delays, 0.5).into()),
         ("recovery of the last tunnel, s", quantile(&delays, 1.0).into()),
+        ("takeovers during the recovery", Cell::Number(nodes::takeovers(cluster)?)),
         ("tunnels lost in the cold start", Cell::Number(census.lost as f64)),
     ])
 }
