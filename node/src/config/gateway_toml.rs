@@ -16,7 +16,8 @@ use ipsec::policy::{
     Auth, Child, Childless, Connection, Criteria, Dialect, EspProposal, Gateway, IdPattern, Identity,
     IkeProposal, Index, Matching, Radius, RemoteAddress, Start, Unique,
 };
-use toml::de::DeValue;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{Code, Diagnostic};
 use super::reader::{Located, Notes, Parsed, Reader};
@@ -24,6 +25,7 @@ use super::source::GatewaySource;
 use super::suites;
 use crate::error::UserError;
 use certificates::Trust;
+pub(super) use secrets::INLINE_SECRET;
 use secrets::Secrets;
 use selectors::Traffic;
 
@@ -71,7 +73,8 @@ pub fn compile_committed(
     source: &GatewaySource,
     revision: u64,
 ) -> Result<(Gateway, Vec<String>), Vec<Diagnostic>> {
-    let (gateway, mut errors) = read(source, Parsed::new(&source.toml), revision, None);
+    let Parsed { table, notes } = Parsed::new(&source.toml);
+    let (gateway, mut errors) = read(source, &table, notes, revision, None);
     errors.retain(Diagnostic::is_error);
     if errors.iter().any(|error| error.code != Code::Unenforceable) {
         return Err(errors);
@@ -100,19 +103,30 @@ pub fn examine_at(
     revision: u64,
     now_s: Option<i64>,
 ) -> (Option<Gateway>, Vec<Diagnostic>) {
-    let (gateway, diagnostics) = read(source, parsed, revision, now_s);
+    examine_table(source, &parsed.table, parsed.notes, revision, now_s)
+}
+
+/// Like `examine_at`, for the parts of a `Parsed` whose table another thread reads too.
+pub(super) fn examine_table(
+    source: &GatewaySource,
+    table: &Spanned<DeTable<'_>>,
+    notes: Notes,
+    revision: u64,
+    now_s: Option<i64>,
+) -> (Option<Gateway>, Vec<Diagnostic>) {
+    let (gateway, diagnostics) = read(source, table, notes, revision, now_s);
     let is_valid = !diagnostics.iter().any(Diagnostic::is_error);
     (is_valid.then_some(gateway), diagnostics)
 }
 
 fn read(
     source: &GatewaySource,
-    parsed: Parsed<'_>,
+    table: &Spanned<DeTable<'_>>,
+    notes: Notes,
     revision: u64,
     now_s: Option<i64>,
 ) -> (Gateway, Vec<Diagnostic>) {
-    let Parsed { table, notes } = parsed;
-    let (mut file, dialect) = (Reader::root(&table, &notes), source.dialect());
+    let (mut file, dialect) = (Reader::root(table, &notes), source.dialect());
     let matching = identities::matching(&mut file, dialect);
     let credentials = certificates::Credentials::default();
     let mut gateway = Compiler { source, dialect, matching, notes: &notes, now_s, credentials }.gateway(file);

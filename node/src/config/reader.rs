@@ -64,17 +64,17 @@ impl Notes {
     /// from it. Any syntax error also suppresses missing-key and reference errors, since the item may be in the
     /// unparsed part.
     pub fn take(self, text: &str) -> Vec<Diagnostic> {
+        let mut all = self.0.into_inner();
+        if all.iter().all(|diagnostic| diagnostic.code != Code::Syntax) {
+            return all;
+        }
         let lines = LineStarts::of(text);
         let line = |diagnostic: &Diagnostic| lines.line(diagnostic.span.start);
-        let mut all = self.0.into_inner();
         let mut broken: BTreeMap<usize, usize> = BTreeMap::new();
         for (at, diagnostic) in
             all.iter().enumerate().filter(|(_, diagnostic)| diagnostic.code == Code::Syntax)
         {
             broken.entry(line(diagnostic)).or_insert(at);
-        }
-        if broken.is_empty() {
-            return all;
         }
         let mut at = 0;
         all.retain(|diagnostic| {

@@ -34,13 +34,13 @@ pub const FILE_LEN_MAX: usize = 64 << 10;
 pub const CRL_LEN_MAX: usize = 1 << 20;
 
 /// Keys whose inline string value is a secret.
-const SECRET_KEYS: [&str; 5] = ["psk", "ppk", "eap", "secret", "passphrase"];
+pub(super) const SECRET_KEYS: [&str; 5] = ["psk", "ppk", "eap", "secret", "passphrase"];
 
 /// Sections in which referenced files and `SECRET_KEYS` values are secrets.
 const SECRET_SECTIONS: [&str; 2] = ["secrets", "radius"];
 
 /// Keys whose value is a file name or a list of file names.
-const FILE_KEYS: [&str; 5] = ["key", "file", "cert", "pubkey", CRL];
+pub(super) const FILE_KEYS: [&str; 5] = ["key", "file", "cert", "pubkey", CRL];
 const CRL: &str = "crl";
 
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -186,57 +186,6 @@ impl GatewaySource {
             })
             .collect()
     }
-
-    /// Returns the changed keys in alphabetical order. Comments and layout are ignored, and so are the file names that
-    /// `config export` had to change.
-    pub fn diff(&self, newer: &GatewaySource, key: &Secret) -> Vec<api::ConfigChange> {
-        let (mut old, new) = (self.flattened(key), newer.flattened(key));
-        let pair = |(key, new)| api::ConfigChange { old: old.remove(&key), key, new: Some(new) };
-        let mut changes: Vec<_> = new.into_iter().map(pair).filter(|it| it.old != it.new).collect();
-        changes.extend(old.into_iter().map(|(key, old)| api::ConfigChange {
-            key,
-            old: Some(old),
-            new: None,
-        }));
-        if let Some(exported) = self.relocated().map(|source| source.flattened(key)) {
-            changes.retain(|change| exported.get(&change.key) != change.new.as_ref());
-        }
-        changes.sort_by(|a, b| a.key.cmp(&b.key));
-        changes
-    }
-
-    fn flattened(&self, key: &Secret) -> BTreeMap<String, String> {
-        let mut flat = Vec::new();
-        if let Ok(table) = DeTable::parse(&self.toml) {
-            self.flatten(table.get_ref(), "", key, &mut flat);
-        }
-        BTreeMap::from_iter(flat)
-    }
-
-    fn flatten(&self, table: &DeTable<'_>, path: &str, key: &Secret, flat: &mut Vec<(String, String)>) {
-        for (name, value) in table.iter() {
-            let name: &str = name.get_ref();
-            let path = if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
-            match value.get_ref() {
-                DeValue::Table(inner) if !inner.is_empty() => self.flatten(inner, &path, key, flat),
-                DeValue::String(text) if SECRET_KEYS.contains(&name) => {
-                    flat.push((path, format!("<secret {}>", fingerprint(key, text.as_bytes()))));
-                }
-                value @ (DeValue::String(_) | DeValue::Array(_)) if FILE_KEYS.contains(&name) => {
-                    let named = |(text, _): (&str, _)| {
-                        let bytes = self.files.get(text).map(|bytes| fingerprint(key, bytes.as_bytes()));
-                        let content =
-                            bytes.as_deref().unwrap_or(if is_url(text) { "fetched" } else { "absent" });
-                        format!("{text:?} <{content}>")
-                    };
-                    flat.push((path, texts_of(value).map(named).collect::<Vec<_>>().join(", ")));
-                }
-                other => {
-                    flat.push((path, format_value(other)));
-                }
-            }
-        }
-    }
 }
 
 /// Replaces the bytes of every inline secret with asterisks, preserving offsets, for rendering diagnostics.
@@ -260,7 +209,7 @@ impl fmt::Debug for GatewaySource {
 }
 
 /// Returns a keyed fingerprint such as `3f9ac01d22b4`.
-fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
+pub(super) fn fingerprint(key: &Secret, bytes: &[u8]) -> String {
     let digest = Prf::HmacSha256.prf(key.as_bytes(), &[b"pontoon fingerprint", bytes]);
     hex::encode(&digest.as_bytes()[..6])
 }
@@ -367,7 +316,7 @@ pub(super) fn referenced_files(parsed: &Parsed<'_>) -> Vec<FileReference> {
 }
 
 /// Iterates over a single string, or over the strings of a list with their locations.
-fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option<Range<usize>>)> {
+pub(super) fn texts_of<'v>(value: &'v DeValue<'_>) -> impl Iterator<Item = (&'v str, Option<Range<usize>>)> {
     let (alone, list) = match value {
         DeValue::String(text) => (Some((text.as_ref(), None)), None),
         DeValue::Array(items) => (None, Some(items.iter())),
@@ -420,21 +369,6 @@ fn walk(table: &DeTable<'_>, section: &str, visit: &mut dyn FnMut(&str, &Spanned
     }
     if let Some(DeValue::Table(section)) = table.get(section).map(Spanned::get_ref) {
         below(section, visit);
-    }
-}
-
-fn format_value(value: &DeValue<'_>) -> String {
-    match value {
-        DeValue::String(text) => format!("{text:?}"),
-        DeValue::Integer(number) => number.to_string(),
-        DeValue::Float(number) => number.to_string(),
-        DeValue::Boolean(value) => value.to_string(),
-        DeValue::Datetime(date) => date.to_string(),
-        DeValue::Array(items) => {
-            let items: Vec<String> = items.iter().map(|item| format_value(item.get_ref())).collect();
-            format!("[{}]", items.join(", "))
-        }
-        DeValue::Table(_) => "{}".to_owned(),
     }
 }
 

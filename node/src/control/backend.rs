@@ -119,9 +119,11 @@ pub trait Backend: ConsoleBackend + Send + Sync + 'static {
         gateway: Arc<Gateway>,
     ) -> impl Future<Output = ControlResult<api::ConfigPreview>> + Send;
     /// Replicates a source that has been compiled without an error, and returns when all live nodes enforce it.
+    /// `compiled` is the result, which saves this node a second compilation.
     fn config_apply(
         &self,
         source: GatewaySource,
+        compiled: Option<Gateway>,
         comment: Option<String>,
         if_revision: Option<u64>,
     ) -> impl Future<Output = ControlResult<api::ConfigRevision>> + Send;

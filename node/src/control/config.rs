@@ -11,7 +11,7 @@ use super::backend::{Backend, ControlResult};
 use super::radius_restrictions;
 use super::wire::ExportContent;
 use crate::api;
-use crate::config::{GatewaySource, compile, rejection_error};
+use crate::config::{GatewaySource, rejection_error};
 use crate::error::{Exit, UserError};
 use crate::observe::Event;
 
@@ -93,13 +93,13 @@ pub(super) async fn apply<B: Backend>(
         .why("another configuration was applied in the meantime")
         .hint("pontoon config diff FILE"));
     }
-    change.commit(backend, backend.config_apply(source, comment, Some(previous))).await
+    change.commit(backend, |gateway| backend.config_apply(source, gateway, comment, Some(previous))).await
 }
 
 pub(super) async fn rollback<B: Backend>(backend: &B, revision: u64) -> ControlResult<api::ConfigApplied> {
     backend.catch_up().await?;
     let target = backend.config_source(Some(revision)).await?;
-    Change::new(backend, target.source).await?.commit(backend, backend.config_rollback(revision)).await
+    Change::new(backend, target.source).await?.commit(backend, |_| backend.config_rollback(revision)).await
 }
 
 /// A valid source, compared with the current revision.
@@ -126,19 +126,17 @@ impl Change {
             );
             return Err(UserError::usage(what).hint("pontoon upgrade"));
         }
-        let (key, old, new) = (backend.fingerprint_key(), current.clone(), Arc::new(source));
-        let source = new.clone();
-        let (gateway, changes) =
-            tokio::try_join!(blocking(move || compile(&source, 0)), blocking(move || old.diff(&new, &key)))?;
-        let gateway = Arc::new(gateway.map_err(|diagnostics| rejection_error(&diagnostics))?);
-        Ok(Change { previous, current, changes, gateway })
+        let (key, old) = (backend.fingerprint_key(), current.clone());
+        let reviewed = blocking(move || old.review(&source, &key)).await?;
+        let (gateway, changes) = reviewed.map_err(|diagnostics| rejection_error(&diagnostics))?;
+        Ok(Change { previous, current, changes, gateway: Arc::new(gateway) })
     }
 
-    /// Awaits `commit` if every live node can enforce the change.
-    async fn commit<B: Backend>(
+    /// Runs `commit` with the new policy if every live node can enforce the change.
+    async fn commit<B: Backend, F: Future<Output = ControlResult<api::ConfigRevision>>>(
         self,
         backend: &B,
-        commit: impl Future<Output = ControlResult<api::ConfigRevision>>,
+        commit: impl FnOnce(Option<Gateway>) -> F,
     ) -> ControlResult<api::ConfigApplied> {
         let Change { previous, current, changes, gateway } = self;
         let is_new_dialect = previous > 0 && current.dialect() < gateway.dialect;
@@ -148,11 +146,12 @@ impl Change {
                           docs/configuration-changes.md";
             notices.push(notice.to_owned());
         }
-        let api::ConfigPreview { impact, conflicts } = backend.config_preview(gateway).await?;
+        let api::ConfigPreview { impact, conflicts } = backend.config_preview(gateway.clone()).await?;
         if !conflicts.is_empty() {
             return Err(UserError::usage("the configuration cannot be enforced; nothing was changed")
                 .why(conflicts.join("\n")));
         }
-        Ok(api::ConfigApplied { revision: commit.await?, previous, notices, changes, impact: Some(impact) })
+        let revision = commit(Arc::into_inner(gateway)).await?;
+        Ok(api::ConfigApplied { revision, previous, notices, changes, impact: Some(impact) })
     }
 }

@@ -10,23 +10,30 @@ use crate::fixtures::single_node::Gateway;
 use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::pontoon::PSK;
 use crate::net::world::probe::{EchoProbe, ProbeCounts};
-use crate::net::world::{NET, TestEnv, eventually};
+use crate::net::world::{NET, NET6, TestEnv, eventually};
 use crate::support::outcome::{Context, Result};
 
-pub(super) const LIST: &[Scenario] = &[Scenario {
-    name: "x8-large-configuration",
-    description: "100,000 users and 10,000 connections are applied under traffic: no loss, no handover",
-    run: large,
-}];
+pub(super) const LIST: &[Scenario] = &[
+    Scenario {
+        name: "x8-large-configuration",
+        description: "100,000 users and 10,000 connections are applied under traffic: no loss, no handover",
+        run: |env| large(env, "large.toml", &large_toml()),
+    },
+    Scenario {
+        name: "x8-large-swanctl",
+        description: "the same configuration as a swanctl.conf",
+        run: |env| large(env, "swanctl.conf", &large_swanctl()),
+    },
+];
 
 const USERS: usize = 100_000;
 const CONNECTIONS: usize = 10_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn large(env: &TestEnv) -> Result {
+fn large(env: &TestEnv, name: &str, text: &str) -> Result {
     let mut fixture = ClusterFixture::connected(env, ClusterSpec::relaxed())?;
-    let file = fixture.cluster.path("large.toml");
-    std::fs::write(&file, large_toml()).context("large.toml")?;
+    let file = fixture.cluster.path(name);
+    std::fs::write(&file, text).context(name)?;
     std::fs::write(file.with_file_name("clients.psk"), PSK).context("clients.psk")?;
     let file = file.to_string_lossy();
     let (cluster, third) = (&fixture.cluster, Edge::named("edge-3")?);
@@ -87,4 +94,30 @@ fn large_toml() -> String {
         );
     }
     toml
+}
+
+fn large_swanctl() -> String {
+    let Gateway { ike, esp, pools, dpd, .. } = Gateway::default();
+    let connection = |name: &str, remote: &str, settings: &str, child: &str| {
+        format!(
+            "{name} {{\n{settings}dpd_delay = {dpd}\nproposals = {}\n\
+             local {{\nid = gw\nauth = psk\n}}\nremote {{\nid = {remote}\nauth = psk\n}}\n\
+             children {{\nnet {{\nesp_proposals = {}\n{child}\n}}\n}}\n}}\n",
+            ike[0], esp[0]
+        )
+    };
+    let mut connections =
+        connection("clients", "%any", "pools = v4, v6\n", &format!("local_ts = {NET}, {NET6}"));
+    let mut secrets = format!("ike-clients {{\nsecret = \"{PSK}\"\n}}\n");
+    for n in 0..USERS {
+        let _ = write!(secrets, "eap-user{n} {{\nid = user{n}@example.org\nsecret = pw{n:018}\n}}\n");
+    }
+    for n in 0..CONNECTIONS {
+        let (id, child) =
+            (format!("site{n}.example.org"), format!("local_ts = {NET}\nremote_ts = {}", network(n)));
+        connections += &connection(&format!("site{n}"), &id, "", &child);
+        let _ = write!(secrets, "ike-site{n} {{\nid = {id}\nsecret = key{n:029}\n}}\n");
+    }
+    let pools = format!("v4 {{\naddrs = {}\n}}\nv6 {{\naddrs = {}\n}}\n", pools[0], pools[1]);
+    format!("connections {{\n{connections}}}\npools {{\n{pools}}}\nsecrets {{\n{secrets}}}\n")
 }

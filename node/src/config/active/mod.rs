@@ -13,6 +13,7 @@
 
 pub mod conflicts;
 pub mod host;
+mod offer;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -28,6 +29,7 @@ use crate::config::crl_cache::CrlCache;
 use crate::config::{self, GatewaySource, NodeConfig};
 use conflicts::Advertised;
 use host::Host;
+use offer::{Offer, OfferSlot};
 
 /// How long a node stays ready while it compiles a new revision and routes its networks.
 const ACTIVATION_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(60);
@@ -45,6 +47,7 @@ struct GatewayState {
     crl_cache: CrlCache,
     /// The host and members of the last selection. The lock also serializes selections.
     selected_for: Mutex<(Arc<Host>, Vec<Advertised>)>,
+    offered: OfferSlot,
     selection: watch::Sender<Selection>,
     active: ArcSwap<Gateway>,
     enforced: watch::Sender<u64>,
@@ -129,6 +132,12 @@ impl CurrentGateway {
         self.0.active.load()
     }
 
+    /// Lets `follow` use `gateway`, compiled from `source` without an error, for as long as the result is held.
+    #[must_use]
+    pub fn offer(&self, source: GatewaySource, gateway: Gateway) -> Arc<Offer> {
+        self.0.offered.offer(source, gateway)
+    }
+
     /// Like `follow`, on a blocking thread, because compiling a large revision takes seconds.
     pub async fn follow_off_runtime(self, state: Arc<State>) {
         if let Err(error) = run_blocking(move || self.follow(&state)).await {
@@ -179,11 +188,14 @@ impl CurrentGateway {
         host: &Host,
         members: &[Advertised],
     ) -> (Option<Gateway>, Vec<String>) {
-        let (gateway, exceeded) =
-            match config::compile_committed(&source_of(configuration), configuration.revision) {
+        let (source, revision) = (source_of(configuration), configuration.revision);
+        let (gateway, exceeded) = match self.0.offered.take(&source) {
+            Some(gateway) => (Gateway { revision, ..gateway }, Vec::new()),
+            None => match config::compile_committed(&source, revision) {
                 Ok(compiled) => compiled,
                 Err(errors) => return (None, errors.into_iter().map(|error| error.text).collect()),
-            };
+            },
+        };
         let fatal = conflicts::conflicts(&gateway, host, members).into_iter().filter(|it| it.fatal);
         let fatal: Vec<String> = fatal.map(|conflict| conflict.text).collect();
         if !fatal.is_empty() {

@@ -23,6 +23,8 @@ const PPK_OCTETS_ADVISED: usize = 32;
 /// Clients do not send longer passwords (RFC 2759, 8.1).
 const PASSWORD_CHARACTERS_MAX: usize = 256;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// The start of the warning about secrets in the text.
+pub const INLINE_SECRET: &str = "the secret is stored inline";
 
 /// The contents of `[secrets]`, by kind.
 #[derive(Default)]
@@ -117,18 +119,18 @@ impl<'a> Compiler<'a> {
     ) -> Option<Located<Secret>> {
         let value = table.value(key)?;
         let place = table.key_span(key);
-        let example = format!("{key} = {{ file = {example:?} }}");
+        let example = || format!("{key} = {{ file = {example:?} }}");
         let (secret, span) = match value.get_ref() {
             DeValue::String(text) => {
-                warnings.add(
-                    Diagnostic::warning(Code::Secret, place.clone(), "the secret is stored inline")
-                        .help(format!("move it to a separate file with mode 0600:  {example}")),
-                );
+                if !warnings.repeat(INLINE_SECRET) {
+                    let help = format!("move it to a separate file with mode 0600:  {}", example());
+                    warnings.add(Diagnostic::warning(Code::Secret, place.clone(), INLINE_SECRET).help(help));
+                }
                 (Secret::from_slice(text.as_bytes()), place)
             }
             DeValue::Table(_) => {
                 let mut reference = table.of_value(key, value)?;
-                let file = reference.required("file", &example);
+                let file = reference.required("file", &example());
                 reference.finish();
                 let file = file?;
                 let Some(bytes) = self.source.files.get(&file.value) else {
@@ -145,7 +147,7 @@ impl<'a> Compiler<'a> {
                 }
                 (Secret::from_slice(bytes), file.span)
             }
-            other => return table.wrong_type(value, &example, other),
+            other => return table.wrong_type(value, &example(), other),
         };
         if secret.is_empty() {
             self.notes.error(Code::Secret, span, "the secret is empty");
@@ -223,10 +225,14 @@ impl<'a> Compiler<'a> {
 
 impl Warnings {
     fn add(&mut self, warning: Diagnostic) {
-        match self.0.iter_mut().find(|(first, _)| first.text == warning.text) {
-            Some((_, more)) => *more += 1,
-            None => self.0.push((warning, 0)),
+        if !self.repeat(&warning.text) {
+            self.0.push((warning, 0));
         }
+    }
+
+    /// Counts another warning with this text. Returns false if there is no first one.
+    fn repeat(&mut self, text: &str) -> bool {
+        self.0.iter_mut().find(|(first, _)| first.text == text).map(|(_, more)| *more += 1).is_some()
     }
 
     fn if_short(&mut self, Located { value: psk, span }: Located<Secret>, advised: usize) -> Secret {

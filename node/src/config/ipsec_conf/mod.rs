@@ -114,8 +114,7 @@ fn load_on(path: &Path, text: &str, dialect: Dialect, own: &[IpAddr]) -> Loaded 
     whole.open("connections", 0..0);
 
     let has_errors = notes.iter().any(Diagnostic::is_error);
-    let mut loaded =
-        swanctl::translate(shown, &whole, notes, base, CredentialDirs::of_ipsec_d(base), dialect);
+    let mut loaded = swanctl::translate(shown, whole, notes, base, CredentialDirs::of_ipsec_d(base), dialect);
     let diagnostics = &mut loaded.report.diagnostics;
     diagnostics.retain(|it| !(has_errors && it.text.contains("defines no connection")));
     diagnostics.iter_mut().for_each(|it| {

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use crate::config::diagnostic::{Code, Diagnostic};
+use crate::config::gateway_toml::INLINE_SECRET;
 
 /// More diagnostics than this that differ only in a quoted name are reported once.
 const ALIKE_MAX: usize = 10;
@@ -54,7 +55,8 @@ pub fn combine(
     }
     let refused: HashSet<Range<usize>> =
         all.iter().filter(|it| it.is_error()).map(|it| it.span.clone()).collect();
-    for diagnostic in compiled {
+    // Only the translation decides which secrets are inline.
+    for diagnostic in compiled.into_iter().filter(|it| !it.text.starts_with(INLINE_SECRET)) {
         let piece =
             source_map.get(source_map.partition_point(|(piece, _)| piece.end <= diagnostic.span.start));
         let span = piece.map_or(0..0, |(_, origin)| origin.clone());

@@ -24,6 +24,7 @@ use std::path::Path;
 use ipsec::policy::Dialect;
 
 use super::diagnostic::{Code, Diagnostic, Report};
+use super::parallel::in_parallel;
 use super::source::{GatewaySource, Loaded};
 use grammar::{Section, Text};
 use write::DaemonSettings;
@@ -37,42 +38,38 @@ pub(super) use words::decode_secret;
 pub fn load(path: &Path, text: String, dialect: Dialect) -> Loaded {
     let (text, whole, diagnostics) = grammar::parse(path, text);
     let base = path.parent().unwrap_or(Path::new(""));
-    translate(text, &whole, diagnostics, base, CredentialDirs::of(base), dialect)
+    translate(text, whole, diagnostics, base, CredentialDirs::of(base), dialect)
 }
 
 /// Translates a tree in the vocabulary of `swanctl.conf` whose spans point into `text`. `diagnostics` are those of its
 /// parser, and file names are relative to `base`. Despite errors, the source holds everything that could be translated.
 pub(super) fn translate(
     mut text: Text,
-    whole: &Section,
+    whole: Section,
     mut diagnostics: Vec<Diagnostic>,
     base: &Path,
     folders: CredentialDirs,
     dialect: Dialect,
 ) -> Loaded {
-    let mut notes = Vec::from_iter(check_not_empty(whole, &text, dialect));
+    let mut notes = Vec::from_iter(check_not_empty(&whole, &text, dialect));
     let daemon = DaemonSettings::find(base, &mut text);
     let ((), written) = in_parallel(
-        || keys::check(whole, &mut diagnostics),
-        || write::gateway(whole, &daemon, folders, dialect, &mut notes),
+        || keys::check(&whole, &mut diagnostics),
+        || write::gateway(&whole, &daemon, folders, dialect, &mut notes),
     );
     diagnostics.extend(notes);
     let mut source = GatewaySource { toml: written.toml, files: written.files }.with_dialect(dialect);
     let (shown, (gateway, compiled)) = in_parallel(
-        || text::masked(&text.all, [whole, &daemon.root], &diagnostics),
+        || {
+            let shown = text::masked(&text.all, [&whole, &daemon.root], &diagnostics);
+            drop(whole);
+            shown
+        },
         || source.complete(base),
     );
     let diagnostics = messages::combine(diagnostics, compiled, &written.source_map);
     let gateway = gateway.filter(|_| !diagnostics.iter().any(Diagnostic::is_error));
     Loaded { source, report: Report::joined(text.files, shown, diagnostics), gateway }
-}
-
-/// Runs `first` on another thread and `second` on this one. Each takes a large part of a second for 100,000 users.
-fn in_parallel<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
-    std::thread::scope(|scope| {
-        let (first, second) = (scope.spawn(first), second());
-        (first.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), second)
-    })
 }
 
 /// Reports a file without connections. Only one that holds nothing but secrets may be meant that way.

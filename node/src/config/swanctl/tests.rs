@@ -93,6 +93,31 @@ fn only(gateway: &Gateway) -> &Connection {
 }
 
 #[test]
+fn many_secrets_are_written_inline_and_keep_their_bytes() {
+    let secrets: [(&str, &[u8]); 4] = [
+        ("sixteen-plain-characters", b"sixteen-plain-characters"),
+        (r#""quotes'\"and\\backslashes""#, br#"quotes'"and\backslashes"#),
+        (
+            "0x00ff45a30759df97dc26a15b88ff45a3",
+            b"\x00\xff\x45\xa3\x07\x59\xdf\x97\xdc\x26\xa1\x5b\x88\xff\x45\xa3",
+        ),
+        (r#""with a space and a line end\n""#, b"with a space and a line end\n"),
+    ];
+    for (count, files) in [(1_000, 1_002), (1_200, 602)] {
+        let section = |n: usize| format!("ike-u{n} {{\nid = u{n}\nsecret = {}\n}}\n", secrets[n % 4].0);
+        let text = format!("{SITE}secrets {{\n{}}}\n", (0..count).map(section).collect::<String>());
+        let loaded = loaded(&[("swanctl.conf", &text)]);
+        assert_eq!(loaded.source.named_files().count(), files);
+        assert!(!diagnose(&loaded).iter().any(|line| line.contains("inline")));
+        let shown = loaded.source.redacted(&crypto::Secret::from_slice(b"key"));
+        assert!(!shown.contains("plain") && !shown.contains("backslashes"));
+        for (n, secret) in gateway(loaded).secrets.iter().skip(2).enumerate() {
+            assert_eq!(secret.psk.as_bytes(), secrets[n % 4].1, "{}", secret.name);
+        }
+    }
+}
+
+#[test]
 fn swanctl_format_is_detected() {
     for (text, is) in [
         (SITE, true),

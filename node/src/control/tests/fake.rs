@@ -307,6 +307,7 @@ impl Backend for Fake {
     async fn config_apply(
         &self,
         source: GatewaySource,
+        _: Option<ipsec::policy::Gateway>,
         comment: Option<String>,
         _if_revision: Option<u64>,
     ) -> ControlResult<api::ConfigRevision> {

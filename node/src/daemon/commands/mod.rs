@@ -206,9 +206,11 @@ impl Backend for Daemon {
     async fn config_apply(
         &self,
         source: GatewaySource,
+        compiled: Option<Gateway>,
         comment: Option<String>,
         if_revision: Option<u64>,
     ) -> ControlResult<api::ConfigRevision> {
+        let _offer = compiled.map(|gateway| self.gateway.offer(source.clone(), gateway));
         self.configure(source, comment, if_revision).await
     }
 
@@ -219,7 +221,7 @@ impl Backend for Daemon {
 
     async fn config_rollback(&self, revision: u64) -> ControlResult<api::ConfigRevision> {
         let older = self.config_source(Some(revision)).await?;
-        self.config_apply(older.source, None, None).await
+        self.config_apply(older.source, None, None, None).await
     }
 
     async fn profile(&self, call: ProfileCall) -> ControlResult<ProfileReply> {

@@ -10,10 +10,15 @@ use crate::config::swanctl::words::{as_file, decode_secret, normalize_dn, quoted
 /// The identity that matches all others in `gateway.toml`.
 pub(super) const ANY: &str = "*";
 
+/// With more secrets than this, which version 1 cannot store, plain ones are written inline. A file for each would double
+/// the time and memory of every compilation.
+const FILES_MAX: usize = raft::state::limits::FILES_MAX;
+
 impl Writer<'_> {
     pub(super) fn secrets(&mut self, secrets: &Section) {
         let mut names = Names::default();
         let (mut keys, mut has_pattern) = (0, None);
+        let is_large = self.is_v2() && secrets.sections.len() > FILES_MAX;
         for (name, secret) in &secrets.sections {
             let (key, ending) = match name {
                 name if name.starts_with("ike") => ("psk", "psk"),
@@ -63,9 +68,13 @@ impl Writer<'_> {
                 has_pattern = has_pattern.or(ids.iter().any(|id| id.contains('*')).then_some(at));
             }
             let name = names.assign(name);
-            let file = format!("{name}.{ending}");
             self.out.table(&["secrets", &name], &secret.span);
             self.out.entry("ids", &texts(ids), at);
+            if is_large && bytes.as_bytes().iter().all(u8::is_ascii_graphic) {
+                self.out.text(key, &String::from_utf8_lossy(bytes.as_bytes()), &value.span);
+                continue;
+            }
+            let file = format!("{name}.{ending}");
             self.out.entry(key, &format!("{{ file = {} }}", quoted(&file)), &value.span);
             // The compiler removes one byte order mark from a file, so a secret that starts with one gets a second.
             let mark = "\u{feff}".as_bytes();
