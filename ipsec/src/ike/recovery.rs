@@ -84,6 +84,11 @@ impl Recovery {
         }
     }
 
+    /// Returns true while stale IKE SAs wait for their first probe.
+    pub fn has_queue(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     pub fn forget(&mut self, spi: Spi) {
         self.queue.remove(&(false, spi));
         self.queue.remove(&(true, spi));
@@ -153,21 +158,19 @@ impl Endpoint {
             self.recovery.children.iter().filter_map(|(&spi, stale)| Some((spi, stale, self.sas.get(&spi)?)));
         let active = ike.clone().filter(|(_, stale, sa)| sa.busy || stale.awaits_first_response()).count()
             + new_sas.clone().filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response()).count();
-        let backlog = ike
-            .clone()
-            .filter(|(_, stale, sa)| sa.busy || stale.has_answered() || stale.is_retransmitting())
-            .count()
-            + new_sas
-                .clone()
-                .filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response() || sa.timers.is_idle())
-                .count();
+        let backlog =
+            ike.clone().filter(|(_, stale, sa)| sa.busy || stale.has_answered() || stale.is_quiet()).count()
+                + new_sas
+                    .clone()
+                    .filter(|(.., sa)| sa.busy || sa.timers.awaits_first_response() || sa.timers.is_idle())
+                    .count();
         let may_search = backlog < BACKLOG_MAX;
         let of_ike = ike.filter(|(.., sa)| !sa.busy).flat_map(move |(spi, stale, sa)| {
             let silent = !stale.peer_active && stale.is_searching();
             let task = move |kind, at| Task { kind, silent, at, spi };
             let probe = stale.probe_at().filter(|_| may_search || !stale.is_searching());
             let commit = task(TaskKind::Commit, stale.commit_at(&sa.timers));
-            let kind = if stale.is_retransmitting() { TaskKind::Retransmit } else { TaskKind::Probe };
+            let kind = if stale.retransmits_next() { TaskKind::Retransmit } else { TaskKind::Probe };
             probe.map(|at| task(kind, at)).into_iter().chain([commit])
         });
         let first = self.recovery.queue.first().filter(|_| may_search);

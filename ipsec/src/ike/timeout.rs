@@ -167,7 +167,7 @@ impl Endpoint {
     }
 
     /// Starts a liveness check if one is due. Inbound traffic on any Child SA counts as liveness (RFC 7296, 2.4).
-    /// Postpones the check if the segment has exceeded its rate of checks.
+    /// Postpones the check if the segment has exceeded its rate of checks, or needs its commits for stale SAs.
     //= IK-87
     fn check_liveness(&mut self, record: &Arc<IkeRecord>, ctx: &mut Context<'_>) -> Option<Action> {
         let dpd_ms = ctx.gateway.connection(&record.connection).map_or(0, |connection| connection.dpd_ms);
@@ -183,10 +183,12 @@ impl Endpoint {
         }
         let burst_ms = limits::LIVENESS_BURST * limits::LIVENESS_SPACING_MS;
         let booked_ms = self.liveness_booked_until.since(ctx.now);
-        if booked_ms >= burst_ms && sa.timers.liveness_deferrals < limits::LIVENESS_DEFERRALS_MAX {
+        let is_limited =
+            booked_ms >= burst_ms && sa.timers.liveness_deferrals < limits::LIVENESS_DEFERRALS_MAX;
+        if is_limited || self.recovery.has_queue() {
             // The random part spreads the checks that a takeover has made due together.
             sa.timers.liveness_not_before = ctx.now.after(dpd_ms - ctx.rng.u64() % dpd_ms.div_ceil(2));
-            sa.timers.liveness_deferrals += 1;
+            sa.timers.liveness_deferrals += u8::from(is_limited);
             return None;
         }
         self.liveness_booked_until = ctx.now.after(booked_ms.min(burst_ms) + limits::LIVENESS_SPACING_MS);

@@ -198,6 +198,28 @@ fn replayed_responses_only_delay_recovery() {
     }
 }
 
+/// A probe for the ID after the rekey would make the peer discard its response to the rekey.
+#[test]
+fn rekey_survives_lost_responses_without_a_flood_of_probes() {
+    for (lossy_ms, datagrams_max) in [(3_000, 3), (10_000, 40), (30_000, 4_400)] {
+        let (mut lab, mut client) = connected();
+        let backup = back_up(&mut lab);
+        restore(&mut lab, &backup);
+        let probes = lab.sleep(0);
+        let response = lab.client_handle(&mut client, &probes);
+        lab.deliver(&response[0]);
+        let mut datagrams = 0;
+        for _ in 0..lossy_ms / 10 {
+            let sent = lab.sleep(10);
+            datagrams += sent.len();
+            lab.client_handle(&mut client, &sent);
+        }
+        assert!(datagrams <= datagrams_max, "{datagrams} datagrams in {lossy_ms} ms");
+        run(&mut lab, Some(&mut client), 20_000);
+        assert_recovered(&lab, &client);
+    }
+}
+
 #[test]
 fn a_forged_response_does_not_move_the_search() {
     let (mut lab, mut client) = connected();
@@ -337,6 +359,27 @@ fn response_to_a_recovery_rekey_is_not_used_after_a_second_discontinuity() {
     }
 }
 
+/// The notification of one commit may reach the engine while the next one is in flight.
+#[test]
+fn recovery_is_reported_once_if_the_record_is_refreshed_during_commits() {
+    let (mut lab, mut client) = connected();
+    let backup = back_up(&mut lab);
+    restore(&mut lab, &backup);
+    lab.hold = true;
+    let mut requests = lab.sleep(0);
+    for _ in 0..20 {
+        for response in lab.client_handle(&mut client, &requests) {
+            lab.deliver(&response);
+        }
+        requests = lab.sleep(0);
+        for decision in std::mem::take(&mut lab.held) {
+            lab.engine(|endpoint, ctx| endpoint.refresh(decision.change.spi, ctx));
+            requests.extend(lab.commit(decision).unwrap());
+        }
+    }
+    assert_recovered(&lab, &client);
+}
+
 #[test]
 fn a_refused_commit_is_tried_again() {
     let (mut lab, mut client) = connected();
@@ -460,6 +503,28 @@ fn liveness_checks_that_a_takeover_makes_due_together_are_spread() {
     }
     let checked = checks.iter().map(|check| Header::peek(&check.octets).unwrap().sender_spi());
     assert_eq!(checked.collect::<std::collections::BTreeSet<_>>().len(), CLIENTS);
+}
+
+#[test]
+fn liveness_checks_wait_until_every_stale_sa_has_been_probed() {
+    let mut lab = Lab::new();
+    lab.gateway.pools[0].addresses[0].prefix = 16;
+    let mut clients: Vec<Client> =
+        (0..2 * BACKLOG_MAX).map(|at| lab.connect(client_config(&format!("user{at}")))).collect();
+    let backup = back_up(&mut lab);
+    restore(&mut lab, &backup);
+    clients.push(lab.connect(client_config("new")));
+    let new = *lab.records.keys().find(|spi| !backup.0.contains_key(spi)).unwrap();
+    lab.hold = true;
+    (0..100).for_each(|_| drop(serve(&mut lab, &mut clients, START_INTERVAL_MS)));
+    (0..20).for_each(|_| drop(serve(&mut lab, &mut clients, DPD_MS)));
+    assert!(lab.held.iter().all(|decision| decision.change.spi != new));
+
+    lab.hold = false;
+    std::mem::take(&mut lab.held).into_iter().for_each(|it| drop(lab.commit(it).unwrap()));
+    let before = lab.records[&new].next_request;
+    (0..=DPD_MS / 100).for_each(|_| drop(serve(&mut lab, &mut clients, 100)));
+    assert!(lab.records[&new].next_request > before);
 }
 
 fn connected_sites() -> Sites {

@@ -28,6 +28,8 @@ pub(super) struct StaleChildren {
     requests: u32,
     /// The revision on which the last request was decided. If the record still has it, that commit was refused.
     decided_on: Option<Revision>,
+    /// `Event::Recovered` was attached to the commit that replaced the last stale Child SA.
+    reported: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -56,9 +58,9 @@ impl Endpoint {
         ctx: &mut Context<'_>,
     ) -> Option<Action> {
         let Some(child) = next_stale(record, ctx) else {
-            self.recovery.children.remove(&record.spi);
+            let reported = self.recovery.children.remove(&record.spi).is_some_and(|stale| stale.reported);
             let events = vec![Event::Recovered { ike: record.into() }];
-            return (record.phase == Phase::Established)
+            return (record.phase == Phase::Established && !reported)
                 .then_some(Action::Send { datagrams: vec![], events });
         };
         let stale = self.recovery.children.get_mut(&record.spi)?;
@@ -129,7 +131,7 @@ impl Endpoint {
         if is_replaced && stale_children(record, ctx).all(|child| child.spi_in == rekey.old_spi_in) {
             // Reported with this commit, because a later owner could not tell that a recovery has ended.
             conclusion.events.push(Event::Recovered { ike: record.into() });
-            self.recovery.children.remove(&record.spi);
+            stale.reported = true;
         }
         conclusion
     }

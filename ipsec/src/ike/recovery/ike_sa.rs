@@ -121,8 +121,12 @@ impl StaleIke {
         self.search.awaits_first_response()
     }
 
-    pub fn is_retransmitting(&self) -> bool {
-        self.search.is_retransmitting()
+    pub fn is_quiet(&self) -> bool {
+        self.search.is_quiet()
+    }
+
+    pub fn retransmits_next(&self) -> bool {
+        self.search.retransmits_next()
     }
 
     /// Returns true if the peer has answered a probe, and the next request is due.
@@ -210,12 +214,12 @@ impl Endpoint {
         let stale = self.recovery.ike.get_mut(&record.spi)?;
         let batch = stale.search.next_batch(ctx.now);
         self.recovery.next_probe = ctx.now.after(PROBE_INTERVAL_MS * batch.len() as u64);
-        let request = stale.fresh_request(record).filter(|request| batch.contains(&request.message_id.0));
+        let request = stale.fresh_request(record).filter(|request| batch.contains(&request.message_id));
         let payloads = if stale.ending { delete_ike } else { liveness_request };
         let mut datagrams =
             request.map(|request| mobike::retransmissions(record, request)).unwrap_or_default();
         let mut numbered = record.clone();
-        for id in batch.rev().map(MessageId).filter(|id| request.is_none_or(|it| it.message_id != *id)) {
+        for id in batch.into_iter().filter(|id| request.is_none_or(|it| it.message_id != *id)) {
             numbered.next_request = id;
             if let (Step::Requested(probe), _) = self.seal_request(&numbered, payloads())? {
                 datagrams.extend(mobike::retransmissions(record, &probe));

@@ -5,8 +5,10 @@
 //!
 //! Any authentic response with ID `n` shows that the peer expects more than `n`. That also holds for a recorded response, so the
 //! search keeps only a lower bound, and a replay cannot move it past the right ID.
-
-use std::ops::Range;
+//!
+//! An unanswered request may therefore have too low an ID, but far more often it or its response was lost. The search then resumes
+//! slowly, because wide rounds would add to the congestion. It probes the ID after the request last: a peer keeps only its latest
+//! response, and would replace that to the request.
 
 use crate::limits::recovery::{PAUSE_MS, PROBE_BATCH, QUIET_ROUNDS, WIDTHS};
 use crate::limits::{RETRANSMIT_FIRST_MS, RETRANSMIT_PERCENT};
@@ -31,15 +33,26 @@ pub(super) struct Search {
     round: u32,
     /// The number of IDs sent in this round.
     sent: u32,
-    /// Remaining rounds that contain only `floor`, to retransmit the request with that ID.
+    /// A request with the ID `floor` was sent. Each round begins with its retransmission.
+    has_request: bool,
+    /// Remaining rounds that contain only that retransmission.
     quiet_rounds: u32,
     quiet_wait_ms: u64,
 }
 
 impl Search {
     pub fn new(floor: MessageId, now: Millis) -> Search {
-        let (probed_end, quiet_wait_ms) = (floor.0, RETRANSMIT_FIRST_MS);
-        Search { floor, found: false, at: now, probed_end, round: 0, sent: 0, quiet_rounds: 0, quiet_wait_ms }
+        Search {
+            floor,
+            found: false,
+            at: now,
+            probed_end: floor.0,
+            round: 0,
+            sent: 0,
+            has_request: false,
+            quiet_rounds: 0,
+            quiet_wait_ms: RETRANSMIT_FIRST_MS,
+        }
     }
 
     /// Records that a request with this ID was sent. The search resumes if it stays unanswered.
@@ -48,7 +61,7 @@ impl Search {
         if id >= self.floor {
             let probed_end = self.probed_end.max(id.0.saturating_add(1));
             let search = Search::new(id, now.after(RETRANSMIT_FIRST_MS));
-            *self = Search { quiet_rounds: QUIET_ROUNDS, probed_end, ..search };
+            *self = Search { has_request: true, quiet_rounds: QUIET_ROUNDS, round: 1, probed_end, ..search };
         }
     }
 
@@ -58,13 +71,18 @@ impl Search {
     }
 
     /// Returns true from `requested` until the response or the last retransmission before the search resumes.
-    pub fn is_retransmitting(&self) -> bool {
+    pub fn is_quiet(&self) -> bool {
         !self.found && self.quiet_rounds > 0
+    }
+
+    /// Returns true if the next batch retransmits the request.
+    pub fn retransmits_next(&self) -> bool {
+        self.has_request && self.sent == 0
     }
 
     /// Starts again with the narrowest round, at once.
     pub fn restart(&mut self, now: Millis) {
-        if self.quiet_rounds == 0 {
+        if !self.has_request {
             (self.round, self.sent, self.at) = (0, 0, self.at.min(now));
         }
     }
@@ -79,22 +97,23 @@ impl Search {
         (self.floor, self.found) = (self.floor.max(MessageId(id.0.saturating_add(1))), true);
     }
 
-    /// Returns the IDs of the next batch and schedules the following one.
-    pub fn next_batch(&mut self, now: Millis) -> Range<u32> {
-        let id = |offset: u32| self.floor.0.saturating_add(offset);
+    /// Returns the IDs of the next batch in descending order, and schedules the following batch.
+    pub fn next_batch(&mut self, now: Millis) -> Vec<MessageId> {
         if self.quiet_rounds > 0 {
-            let batch = id(0)..id(1);
             self.quiet_rounds -= 1;
             self.quiet_wait_ms = self.quiet_wait_ms * RETRANSMIT_PERCENT / 100;
             self.at = now.after(self.quiet_wait_ms);
-            return batch;
+            return vec![self.floor];
         }
+        let id = |offset: u32| self.floor.0.saturating_add(offset);
         let end = width(self.round).min(self.sent + PROBE_BATCH);
-        let batch = id(self.sent)..id(end);
-        self.probed_end = self.probed_end.max(batch.end);
+        let skipped = (self.has_request && (self.round as usize) < WIDTHS.len()).then(|| id(1));
+        let batch = (id(self.sent)..id(end)).rev().filter(|&id| Some(id) != skipped).map(MessageId).collect();
+        self.probed_end = self.probed_end.max(id(end));
         (self.sent, self.at) = (end, now);
         if end == width(self.round) {
-            self.at = now.after((FIRST_PAUSE_MS << self.round.min(16)).min(PAUSE_MS));
+            let pause_ms = if self.has_request { PAUSE_MS } else { FIRST_PAUSE_MS << self.round.min(16) };
+            self.at = now.after(pause_ms.min(PAUSE_MS));
             (self.round, self.sent) = (self.round + 1, 0);
         }
         batch
