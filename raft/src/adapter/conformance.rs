@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use openraft::StorageError;
+use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::{Log, Published, StateMachine, TypeConfig};
+use super::{Log, Published, StateMachine, TypeConfig, or_log_id};
 use crate::metrics::Timings;
 use crate::state::{ClusterId, NodeId};
 use crate::store::identity::{DataDir, Identity, Phase};
 use crate::store::snapshot::Snapshots;
-use crate::store::{DiskLog, Engine, Peer};
+use crate::store::{DiskLog, Engine, Entry, LogId, Payload, Peer};
 
 struct Builder(Engine);
 
@@ -53,4 +55,21 @@ fn openraft_suite_passes_on_wal() {
 #[test]
 fn openraft_suite_passes_on_sled() {
     suite(Engine::Sled);
+}
+
+#[tokio::test]
+async fn only_a_purge_of_the_whole_log_waits_for_the_disk() {
+    let (_guard, mut log, _) = Builder(Engine::Wal).build().await.unwrap();
+    let id = |index| LogId { term: 1, node: 1, index };
+    let entries = (0..4).map(|index| Entry { id: id(index), payload: Payload::Blank }).collect();
+    // The writer is blocked in this callback until `release` is dropped.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    log.store.append(entries, Box::new(move |_| assert!(released.recv().is_err())));
+
+    assert!(log.purge(or_log_id(id(1))).now_or_never().is_some());
+    assert_eq!(log.store.bounds().purged, Some(id(1)));
+    assert!(log.flush_purge().now_or_never().is_none());
+    assert!(log.purge(or_log_id(id(9))).now_or_never().is_none());
+    drop(release);
+    log.flush_purge().await.unwrap();
 }

@@ -1,7 +1,8 @@
 //! `RaftLogStorage` on a `LogStore`.
 //!
-//! Appends return before they are flushed; votes, truncations and purges are awaited. Operations reach the store, and
-//! complete, in the order in which openraft issues them.
+//! Appends and most purges return before they are flushed, because openraft neither sends nor answers heartbeats during
+//! these calls. Votes and truncations are awaited. Operations reach the store, and complete, in the order in which openraft
+//! issues them.
 
 use std::fmt::Debug;
 use std::io;
@@ -21,7 +22,7 @@ const READ_STEP: u64 = 64;
 
 #[derive(Clone)]
 pub struct Log {
-    store: Arc<dyn LogStore>,
+    pub(super) store: Arc<dyn LogStore>,
 }
 
 impl Log {
@@ -128,11 +129,23 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, upto: OrLogId) -> Result<(), io::Error> {
         let upto = log_id(&upto);
+        // A crash only brings these entries back, and an error fails the next operation. A purge of the whole log is
+        // awaited, because it raises the high-water mark to a received snapshot.
+        if self.store.bounds().last.is_some_and(|last| last.index > upto.index) {
+            self.store.purge(upto, Box::new(drop));
+            return Ok(());
+        }
         self.durable(|store, done| store.purge(upto, done)).await
     }
 }
 
 impl Log {
+    /// Waits until the last purge is on disk.
+    pub async fn flush_purge(&self) -> Result<(), io::Error> {
+        let Some(purged) = self.store.bounds().purged else { return Ok(()) };
+        self.durable(|store, done| store.purge(purged, done)).await
+    }
+
     async fn durable(&self, operation: impl FnOnce(&dyn LogStore, Completion)) -> Result<(), io::Error> {
         let (done, outcome) = oneshot::channel();
         operation(

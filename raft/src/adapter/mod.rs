@@ -25,10 +25,10 @@ mod tests;
 mod unknown_entry;
 
 pub use journal::{Journal, JournalEntry};
+pub(crate) use log::Log;
 pub use machine::{Applied, Published, StateMachine};
 pub use node::{MembershipWatch, RaftNode};
 
-use log::Log;
 use network::Network;
 
 use std::fmt;

@@ -14,6 +14,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use crate::adapter::Log;
 use crate::blocking::run_blocking;
 use crate::cluster::{Cluster, Inner, WeakCluster};
 use crate::store::credentials;
@@ -114,6 +115,8 @@ impl Cluster {
         self.barrier().await.map_err(|error| error.to_string())?;
         let applied = self.status().applied.unwrap_or(0);
         self.compact(applied.saturating_sub(current.since)).await.map_err(|error| error.to_string())?;
+        let log = self.inner.log.upgrade().ok_or("the log is closed")?;
+        Log::new(log).flush_purge().await.map_err(|error| error.to_string())?;
         if current.before.is_in_use() {
             return Err("a snapshot is still being read or written with the old keys".into());
         }
