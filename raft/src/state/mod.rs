@@ -63,7 +63,7 @@ pub use cookies::{Cookies, RotateCookieSecret};
 pub use members::{Draining, Member, Members, NewMember, NodeId, ProcessStart, Suffrage, Unfence, VotersAt};
 pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
 pub use pools::{Lease, LeaseStatus, Leases};
-pub use sas::{SaCount, Sas};
+pub use sas::{ChildSet, SaCount, Sas};
 pub use segments::{Assign, Cause, Grant, Owner, SegmentState, Segments, SetStandby, Takeover};
 pub use snapshot::{SnapshotDecoder, SnapshotError};
 pub use stale::Stale;

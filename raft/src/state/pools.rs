@@ -248,6 +248,11 @@ impl Leases {
         }
     }
 
+    /// Returns whether releasing `count` leases would evict the oldest released one.
+    pub(super) fn would_evict(&self, count: usize) -> bool {
+        self.released.len() + count > RELEASED_MAX
+    }
+
     fn forget_oldest(&mut self) {
         let Some(oldest) = self.released.get_min().copied() else { return };
         self.released.remove(&oldest);

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
 use ipsec::record::{Change, ChildRecord, Claimed, CloseReason, IkeRecord, Refusal, Step};
@@ -37,9 +38,6 @@ pub struct Sas {
     by_peer_address: Index<Spi>,
     /// The records for which `is_indexed` is false.
     unindexed: OrdSet<Spi>,
-    /// The log index at which each segment last lost a Child SA, and at which the table was read from a snapshot.
-    removed_at: OrdMap<Segment, u64>,
-    pub(super) restored_at: u64,
     /// Derived from `records`, so that metrics need not walk them. Not part of a snapshot.
     counts: OrdMap<Segment, SaCount>,
     pub(super) connections: ConnectionCounts,
@@ -50,6 +48,20 @@ pub struct Sas {
 pub struct SaCount {
     pub ike: u64,
     pub children: u64,
+}
+
+/// The inbound SPIs of all Child SAs at one log index. It holds no records, and so no keys.
+#[derive(Clone, Debug, Default)]
+pub struct ChildSet(OrdMap<ChildSpi, Spi>);
+
+impl ChildSet {
+    /// Returns the members of `before` that this set lacks. Skips the parts that the two have in common.
+    pub fn removed_since<'a>(&'a self, before: &'a ChildSet) -> impl Iterator<Item = ChildSpi> {
+        before.0.diff(&self.0).filter_map(|change| match change {
+            DiffItem::Remove(&child, _) => Some(child),
+            DiffItem::Add(..) | DiffItem::Update { .. } => None,
+        })
+    }
 }
 
 /// The new value of each record that a change touches; `None` for a deletion.
@@ -122,9 +134,9 @@ impl Sas {
         self.children.get(&spi_in).copied()
     }
 
-    /// Returns a value that changes whenever the segment loses a Child SA. It may differ between nodes.
-    pub fn last_removal(&self, segment: Segment) -> u64 {
-        self.removed_at.get(&segment).copied().unwrap_or(self.restored_at)
+    /// Returns the current set of Child SAs, in constant time.
+    pub fn child_set(&self) -> ChildSet {
+        ChildSet(self.children.clone())
     }
 
     pub fn find_child(&self, spi_in: ChildSpi) -> Option<(&Arc<IkeRecord>, &ChildRecord)> {
@@ -178,15 +190,15 @@ impl Sas {
         check_child_spis(&writes)?;
         self.move_leases(leases, index, &writes)?;
         let written = writes.keys().copied().collect();
-        self.write(index, writes);
+        self.write(writes);
         Ok(written)
     }
 
-    /// Closes these IKE SAs at log index `index`. They keep their addresses, so no lease changes.
-    pub(super) fn close(&mut self, index: u64, spis: &[Spi], why: CloseReason) {
+    /// Closes these IKE SAs. They keep their addresses, so no lease changes.
+    pub(super) fn close(&mut self, spis: &[Spi], why: CloseReason) {
         let records = spis.iter().filter_map(|&spi| self.get(spi));
         let writes = records.map(|record| (record.spi, Some(record.closed(why)))).collect();
-        self.write(index, writes);
+        self.write(writes);
     }
 
     /// Refuses a step that would violate an internal invariant once stored in a record.
@@ -230,13 +242,21 @@ impl Sas {
                 }
             }
         }
+        // Most changes keep their addresses. Releasing and retaking them has an effect only if it evicts a released lease.
+        let is_kept = |(address, record): (&IpAddr, &&IkeRecord)| {
+            held.get(address) == Some(&record.spi)
+                && leases.get(*address).is_some_and(|it| it.peer == record.peer_id)
+        };
+        if held.len() == wanted.len() && wanted.iter().all(is_kept) && !leases.would_evict(held.len()) {
+            return Ok(());
+        }
         for (&address, &spi) in &held {
             leases.release(address, spi, index);
         }
         wanted.iter().try_for_each(|(&address, record)| leases.take(address, record.spi, &record.peer_id))
     }
 
-    fn write(&mut self, index: u64, writes: Writes) {
+    fn write(&mut self, writes: Writes) {
         let mut granted: BTreeMap<ChildSpi, EspSeq> = BTreeMap::new();
         let mut claims: BTreeMap<ChildSpi, Claimed> = BTreeMap::new();
         let mut revisions: BTreeMap<Spi, Revision> = BTreeMap::new();
@@ -247,7 +267,10 @@ impl Sas {
             revisions.insert(spi, old.revision);
             self.count_removed(&old);
             for child in &old.children {
-                let holder = self.children.remove(&child.spi_in);
+                // Writing an entry copies its tree nodes, so an unchanged one stays in place.
+                let stays = new.as_ref().is_some_and(|new| new.child(child.spi_in).is_some());
+                let holder =
+                    if stays { self.ike_of(child.spi_in) } else { self.children.remove(&child.spi_in) };
                 assert_eq!(holder, Some(spi), "each Child SA is indexed");
                 granted.insert(child.spi_in, child.granted);
                 claims.extend(child.claimed.map(|claimed| (child.spi_in, claimed)));
@@ -270,14 +293,13 @@ impl Sas {
                     let covers = |new: Claimed| new.floor >= old.floor && new.ceiling >= old.ceiling;
                     assert!(child.claimed.is_some_and(covers), "an inbound claim never decreases");
                 }
-                let holder = self.children.insert(child.spi_in, spi);
-                assert_eq!(holder, None, "an inbound SPI belongs to one record");
+                if self.ike_of(child.spi_in) != Some(spi) {
+                    let holder = self.children.insert(child.spi_in, spi);
+                    assert_eq!(holder, None, "an inbound SPI belongs to one record");
+                }
             }
             self.count_added(&record);
             self.records.insert(spi, StoredRecord::new(record));
-        }
-        for removed in granted.keys().filter(|child| !self.children.contains_key(*child)) {
-            self.removed_at.insert(removed.segment(), index);
         }
     }
 

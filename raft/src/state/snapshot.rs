@@ -211,7 +211,6 @@ impl SnapshotDecoder {
         match (self.position, message.kind.ok_or(DecodeError::Unknown)?) {
             (Position::Start, pb::Kind::Header(header)) => {
                 self.state.applied = header.applied;
-                self.state.sas.restored_at = header.applied;
                 self.position = Position::Body;
             }
             (Position::Body, pb::Kind::End(end)) => {

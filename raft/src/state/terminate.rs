@@ -46,7 +46,7 @@ impl State {
         also: Option<Touched>,
     ) -> (Effect, Vec<Touched>) {
         let before = self.sas.clone();
-        self.sas.close(self.applied, &spis, why);
+        self.sas.close(&spis, why);
         for record in spis.iter().filter_map(|&spi| before.get(spi)) {
             for child in &record.children {
                 self.stale.children.remove(&child.spi_in);

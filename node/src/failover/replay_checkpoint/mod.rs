@@ -16,13 +16,14 @@ mod schedule;
 mod table;
 
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ipsec::types::{ChildSpi, EspSeq, Segment};
 use raft::state::{ClusterId, NodeId, State};
 
-use self::table::{Reader, Table};
+use self::table::{RECEIVED, Reader, Table};
 use crate::datapath::DatapathHandle;
 
 /// Interval between writes while there is traffic.
@@ -31,12 +32,16 @@ pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Name of the file in the data directory.
 const FILE: &str = "replay.marks";
 
+/// Datagrams of checkpoints that may be deferred. This holds every checkpoint of more than 300,000 Child SAs.
+const DEFERRED_MAX: usize = 4_096;
+
 #[derive(Clone, Debug)]
 pub struct ReplayCheckpoints {
     path: Arc<PathBuf>,
     /// Path of the copy outside the data directory.
     copy: Option<Arc<PathBuf>>,
     known: Arc<Mutex<Table>>,
+    deferred: SyncSender<Vec<(ChildSpi, EspSeq)>>,
 }
 
 impl ReplayCheckpoints {
@@ -53,8 +58,10 @@ impl ReplayCheckpoints {
 
     /// Loads the previous process's checkpoints, ignoring a missing file and invalid lines.
     pub fn open(data_dir: &Path) -> ReplayCheckpoints {
+        let (deferred, queue) = sync_channel(DEFERRED_MAX);
+        let known = Arc::new(Mutex::new(Table::new(queue)));
         let checkpoints =
-            ReplayCheckpoints { path: Arc::new(data_dir.join(FILE)), copy: None, known: Arc::default() };
+            ReplayCheckpoints { path: Arc::new(data_dir.join(FILE)), copy: None, known, deferred };
         checkpoints.load(&checkpoints.path);
         checkpoints
     }
@@ -72,8 +79,15 @@ impl ReplayCheckpoints {
     }
 
     /// Merges checkpoints from another node. A checkpoint never decreases.
+    ///
+    /// The mesh thread calls this, and its lease would expire while it waits for a preempted holder of the lock. The
+    /// checkpoints are then left to the next holder, which merges them before it reads.
     pub fn raise(&self, received: impl Iterator<Item = (ChildSpi, EspSeq)>) {
-        self.merge(received, &[Reader::Broadcast, Reader::File]);
+        if let Ok(mut table) = self.known.try_lock() {
+            received.for_each(|(child, edge)| table.raise(child, edge, RECEIVED));
+        } else if let Err(TrySendError::Full(received)) = self.deferred.try_send(received.collect()) {
+            self.merge(received.into_iter(), RECEIVED);
+        }
     }
 
     /// Returns this node's Child SAs that have received packets since the last call. Must be called periodically.
@@ -85,9 +99,14 @@ impl ReplayCheckpoints {
         self.lock().remove(child);
     }
 
-    /// Removes the checkpoints of Child SAs that `state` does not have.
+    /// Removes the checkpoints of Child SAs that `state` does not have. Visits only the changes since the last call.
     pub fn clean(&self, state: &State) {
-        Segment::all().for_each(|segment| self.lock().clean(segment, state.sas()));
+        let children = state.sas().child_set();
+        let (before, mut gone) = self.lock().begin_cleanup(children.clone());
+        gone.retain(|&child| state.sas().ike_of(child).is_none());
+        gone.extend(children.removed_since(&before));
+        let mut table = self.lock();
+        gone.into_iter().for_each(|child| table.remove(child));
     }
 
     /// Writes the changed checkpoints periodically. An error is only logged, because checkpoints are best effort.
@@ -140,7 +159,9 @@ impl ReplayCheckpoints {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut table = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        table.merge_deferred();
+        table
     }
 }
 
@@ -178,6 +199,17 @@ mod tests {
         next.write(&mut next.writers()).unwrap();
         let text = std::fs::read_to_string(dir.path().join(FILE)).unwrap();
         assert_eq!(text, "0a000001 100000002\n", "kept although the Child SA is not installed");
+    }
+
+    #[test]
+    fn received_checkpoint_does_not_wait_for_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let checkpoints = ReplayCheckpoints::open(dir.path());
+        let held = checkpoints.lock();
+        raise(&checkpoints, A, 7);
+        drop(held);
+        assert_eq!(checkpoints.last(A), Some(EspSeq(7)));
+        assert_eq!(checkpoints.lock().take_changed(Reader::File), [(A, EspSeq(7))]);
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! The checkpoints that this node knows, with a list of the changed ones for each reader.
 
 use std::collections::HashMap;
+use std::sync::mpsc::Receiver;
 
 use ipsec::types::{ChildSpi, EspSeq, Segment};
-use raft::state::Sas;
+use raft::state::ChildSet;
 
 /// A consumer of changed checkpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +20,9 @@ pub(super) enum Reader {
 
 const READERS: usize = 4;
 
+/// The readers of checkpoints that come from other nodes.
+pub(super) const RECEIVED: &[Reader] = &[Reader::Broadcast, Reader::File];
+
 impl Reader {
     /// Returns how often the reader gets each change. Datagrams may be lost, so they are sent twice.
     fn repeats(self) -> u8 {
@@ -28,20 +32,17 @@ impl Reader {
 
 #[derive(Debug)]
 pub(super) struct Table {
-    segments: Vec<SegmentEntries>,
+    segments: Vec<HashMap<ChildSpi, Entry>>,
     /// For each reader, the Child SAs that it is due to get.
     changed: [Vec<ChildSpi>; READERS],
     /// Removed since the file reader's last call.
     removed: Vec<ChildSpi>,
-}
-
-#[derive(Debug, Default)]
-struct SegmentEntries {
-    entries: HashMap<ChildSpi, Entry>,
     /// Added since the last cleanup, possibly for Child SAs that no longer exist.
     unverified: Vec<ChildSpi>,
-    /// `Sas::last_removal` at the last cleanup.
-    cleaned_at: u64,
+    /// The Child SAs at the last cleanup.
+    verified: ChildSet,
+    /// Checkpoints from other nodes that arrived while the table was locked.
+    deferred: Receiver<Vec<(ChildSpi, EspSeq)>>,
 }
 
 #[derive(Debug, Default)]
@@ -51,24 +52,34 @@ struct Entry {
     due: [u8; READERS],
 }
 
-impl Default for Table {
-    fn default() -> Self {
-        let segments = Segment::all().map(|_| SegmentEntries::default()).collect();
-        Table { segments, changed: Default::default(), removed: Vec::new() }
-    }
-}
-
 impl Table {
+    pub fn new(deferred: Receiver<Vec<(ChildSpi, EspSeq)>>) -> Table {
+        Table {
+            segments: Segment::all().map(|_| HashMap::new()).collect(),
+            changed: Default::default(),
+            removed: Vec::new(),
+            unverified: Vec::new(),
+            verified: ChildSet::default(),
+            deferred,
+        }
+    }
+
+    pub fn merge_deferred(&mut self) {
+        while let Ok(received) = self.deferred.try_recv() {
+            received.into_iter().for_each(|(child, edge)| self.raise(child, edge, RECEIVED));
+        }
+    }
+
     pub fn get(&self, child: ChildSpi) -> Option<EspSeq> {
-        self.segments[usize::from(child.segment().0)].entries.get(&child).map(|entry| entry.edge)
+        self.segments[usize::from(child.segment().0)].get(&child).map(|entry| entry.edge)
     }
 
     pub fn len(&self) -> usize {
-        self.segments.iter().map(|segment| segment.entries.len()).sum()
+        self.segments.iter().map(HashMap::len).sum()
     }
 
     pub fn of_segment(&self, segment: Segment) -> Vec<(ChildSpi, EspSeq)> {
-        let entries = &self.segments[usize::from(segment.0)].entries;
+        let entries = &self.segments[usize::from(segment.0)];
         entries.iter().map(|(&child, entry)| (child, entry.edge)).collect()
     }
 
@@ -77,9 +88,8 @@ impl Table {
         if edge == EspSeq(0) {
             return;
         }
-        let SegmentEntries { entries, unverified, .. } = &mut self.segments[usize::from(child.segment().0)];
-        let entry = entries.entry(child).or_insert_with(|| {
-            unverified.push(child);
+        let entry = self.segments[usize::from(child.segment().0)].entry(child).or_insert_with(|| {
+            self.unverified.push(child);
             Entry::default()
         });
         if edge <= entry.edge {
@@ -100,7 +110,7 @@ impl Table {
             changed.extend(self.removed.drain(..).map(|child| (child, EspSeq(0))));
         }
         self.changed[reader as usize].retain(|child| {
-            let entry = self.segments[usize::from(child.segment().0)].entries.get_mut(child);
+            let entry = self.segments[usize::from(child.segment().0)].get_mut(child);
             let Some(entry) = entry.filter(|entry| entry.due[reader as usize] > 0) else { return false };
             changed.push((*child, entry.edge));
             entry.due[reader as usize] -= 1;
@@ -110,22 +120,13 @@ impl Table {
     }
 
     pub fn remove(&mut self, child: ChildSpi) {
-        if self.segments[usize::from(child.segment().0)].entries.remove(&child).is_some() {
+        if self.segments[usize::from(child.segment().0)].remove(&child).is_some() {
             self.removed.push(child);
         }
     }
 
-    /// Removes a segment's checkpoints of Child SAs that do not exist. Checks all of them only if the segment has lost
-    /// a Child SA since the last call.
-    pub fn clean(&mut self, segment: Segment, sas: &Sas) {
-        let known = &mut self.segments[usize::from(segment.0)];
-        let mut suspects = std::mem::take(&mut known.unverified);
-        if std::mem::replace(&mut known.cleaned_at, sas.last_removal(segment)) != known.cleaned_at {
-            suspects = known.entries.keys().copied().collect();
-        }
-        suspects
-            .into_iter()
-            .filter(|child| sas.ike_of(*child).is_none())
-            .for_each(|child| self.remove(child));
+    /// Returns the Child SAs of the last cleanup and the entries added since, and records `children` for the next one.
+    pub fn begin_cleanup(&mut self, children: ChildSet) -> (ChildSet, Vec<ChildSpi>) {
+        (std::mem::replace(&mut self.verified, children), std::mem::take(&mut self.unverified))
     }
 }

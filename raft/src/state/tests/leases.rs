@@ -179,3 +179,22 @@ fn released_addresses_are_bounded() {
     assert_eq!(leases.iter().count(), limits::RELEASED_MAX);
     assert!(leases.get(address(2)).is_none() && leases.get(address(3)).is_some());
 }
+
+/// Version 1 releases and retakes the addresses of every changed SA, and all versions must evict the same leases.
+#[test]
+fn change_of_an_sa_evicts_a_released_lease_only_at_the_limit() {
+    let mut world = World::new();
+    world.establish(spi(SEG, 1), child_spi(SEG, 1), "alice", &["10.99.0.1"]);
+    let address = |n: u32| IpAddr::from(std::net::Ipv4Addr::from(0x0b00_0000 + n));
+    let (mut state, change) = (world.state.clone(), world.sa(spi(SEG, 1), vec![Step::Await(None)]));
+    for n in 0..limits::RELEASED_MAX as u32 {
+        state.leases.take(address(n), Spi(1), &Identity::parse("bob")).expect("free");
+        state.leases.release(address(n), Spi(1), 1);
+        if n as usize + 2 >= limits::RELEASED_MAX {
+            let mut changed = state.clone();
+            changed.apply(state.applied() + 1, &change).result.expect("applied");
+            assert_eq!(changed.lease(address(0)).is_none(), n as usize + 1 == limits::RELEASED_MAX);
+            assert_eq!(changed.leases().holder(ip("10.99.0.1")), Some(spi(SEG, 1)));
+        }
+    }
+}

@@ -229,8 +229,7 @@ fn indices_follow_the_records() {
     world.apply_ok(world.sa(BOB, vec![Step::Remove { why: CloseReason::PeerDeleted }]));
     let after = world.state.sas();
     assert_eq!((after.unindexed(SEG).count(), after.of_connection(&record.connection).count()), (0, 1));
-    assert_ne!(after.last_removal(SEG), sas.last_removal(SEG));
-    assert_eq!(after.last_removal(Segment(8)), sas.last_removal(Segment(8)));
+    assert_eq!(after.child_set().removed_since(&sas.child_set()).collect::<Vec<_>>(), [child_spi(SEG, 2)]);
 }
 
 /// `World` reads all records after each command; `unread` does not.
