@@ -112,6 +112,7 @@ pub trait View {
     fn of_connection(&self, connection: &str) -> Vec<Arc<IkeRecord>>;
     /// Returns true if a live or recently deleted IKE SA has this SPI. Late messages must not reach a different SA.
     fn ike_spi_taken(&self, spi: Spi) -> bool;
+    /// Returns true if a Child SA has this inbound SPI, or an outstanding request offers it.
     fn child_spi_taken(&self, spi: ChildSpi) -> bool;
     /// Returns true if the IKE SA's keys predate the last discontinuity, and so may have been used in a history that
     /// the log has lost. Constant for the life of the SA and of the engine.

@@ -5,6 +5,7 @@
 //!   Client ─ request ─> Endpoint ─ Commit ─> State::apply ─> replies ─> Client ─ ...      until the tunnel is up
 //! ```
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -155,7 +156,8 @@ impl EngineEnv {
     /// Calls `run` with an engine context for the current state.
     fn with_context<T>(&self, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
         let EngineEnv { state, policy, promised: reservations, worker } = self;
-        let view = SegmentView { state: state.clone(), segment: SEGMENT, reservations, worker };
+        let requested = &HashMap::new();
+        let view = SegmentView { state: state.clone(), segment: SEGMENT, reservations, requested, worker };
         let (now, utc) = (SystemClock.now(), SystemClock.utc());
         run(&mut Context { now, utc, rng: &mut OsRng, gateway: policy, view: &view })
     }

@@ -146,7 +146,8 @@ impl SegmentActor {
     /// Starts the engine, and records what the worker has installed or will install.
     async fn new(context: NodeContext, inherited: &Inherited) -> SegmentActor {
         let Inherited { guard, state, migrated, since, .. } = inherited;
-        let endpoint = engine(&context, guard.segment, |ctx| {
+        let expected = inherited.records().filter_map(|it| Some((it.spi, it.requested_child()?))).collect();
+        let endpoint = engine(&context, guard.segment, &expected, |ctx| {
             let mut endpoint = Endpoint::new(*guard, ctx);
             for (exported, ago_ms) in &migrated.ike {
                 if let Err(error) = endpoint.import(exported, ago_ms + ctx.now.since(*since), ctx) {
@@ -160,7 +161,7 @@ impl SegmentActor {
             guard: *guard,
             endpoint,
             installed: inherited.records().map(|record| (record.spi, inherited.installed(record))).collect(),
-            expected: inherited.records().filter_map(|it| Some((it.spi, it.requested_child()?))).collect(),
+            expected,
             commits: JoinSet::new(),
             reserving: false,
             wanted: HashMap::new(),
@@ -494,7 +495,7 @@ impl SegmentActor {
 
     fn engine<T>(&mut self, run: impl FnOnce(&mut Endpoint, &mut Context<'_>) -> T) -> T {
         let endpoint = &mut self.endpoint;
-        engine(&self.context, self.guard.segment, |ctx| run(endpoint, ctx))
+        engine(&self.context, self.guard.segment, &self.expected, |ctx| run(endpoint, ctx))
     }
 }
 
@@ -516,12 +517,18 @@ const RESERVE_BATCH_MAX: usize = 256;
 const _: () = assert!(limits::CHILDREN_PER_IKE_SA <= RESERVE_BATCH_MAX);
 
 /// Calls the engine with the current time, randomness, policy and state.
-fn engine<T>(context: &NodeContext, segment: Segment, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
+fn engine<T>(
+    context: &NodeContext,
+    segment: Segment,
+    requested: &HashMap<Spi, ChildSpi>,
+    run: impl FnOnce(&mut Context<'_>) -> T,
+) -> T {
     let gateway = context.gateway.load();
     let view = SegmentView {
         state: context.cluster.state(),
         segment,
         reservations: &context.reservations,
+        requested,
         worker: &context.worker,
     };
     let (now, utc) = (SystemClock.now(), context.cluster_clock.utc());

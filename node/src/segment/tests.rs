@@ -163,6 +163,7 @@ async fn worker_expects_requested_child_sa() {
     let guard = establish(&cluster, record).await;
     let mut actor = second_actor(&context, guard).await;
     assert_eq!(actor.expected, HashMap::from([(IKE, requested)]), "a new owner also expects it");
+    assert!(actor.engine(|_, ctx| ctx.view.child_spi_taken(requested)), "no other Child SA may get its SPI");
     let mut commands = Vec::new();
     actor.expect(IKE, Some(requested), &mut commands);
     assert!(commands.is_empty(), "the command is sent only once");

@@ -1,6 +1,6 @@
 //! The IKE engine's view of one segment: the replicated state, plus datapath statistics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -82,6 +82,8 @@ pub struct SegmentView<'a> {
     pub state: Arc<State>,
     pub segment: Segment,
     pub reservations: &'a AddressReservations,
+    /// The inbound SPIs that outstanding requests offer, by IKE SA. The state indexes them only after the response.
+    pub requested: &'a HashMap<Spi, ChildSpi>,
     pub worker: &'a DatapathHandle,
 }
 
@@ -117,7 +119,7 @@ impl View for SegmentView<'_> {
     }
 
     fn child_spi_taken(&self, spi: ChildSpi) -> bool {
-        self.state.find_child(spi).is_some()
+        self.state.find_child(spi).is_some() || self.requested.values().any(|&requested| requested == spi)
     }
 
     fn is_stale_ike(&self, spi: Spi) -> bool {
