@@ -10,6 +10,8 @@ use std::os::fd::AsRawFd;
 use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
+use super::filter::{JUMP_EQUAL, LOAD_BYTE, LOAD_HALF, RETURN};
+
 /// Maximum frame length that is read. ARP and neighbour discovery frames are much shorter.
 pub const FRAME_LEN_MAX: usize = 1_514;
 
@@ -141,10 +143,6 @@ fn address(link: i32, ethertype: u16) -> io::Result<SockAddr> {
 
 /// Builds a classic BPF filter. Offsets count from the Ethernet header.
 fn filter(frames: Frames) -> Vec<SockFilter> {
-    const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
-    const LOAD_HALF: u16 = (libc::BPF_LD | libc::BPF_H | libc::BPF_ABS) as u16;
-    const JUMP_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
-    const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
     let accept = SockFilter::new(RETURN, 0, 0, FRAME_LEN_MAX as u32);
     let reject = SockFilter::new(RETURN, 0, 0, 0);
     match frames {

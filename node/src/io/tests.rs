@@ -173,6 +173,23 @@ in_namespace! { an_address_is_in_use_when_it_was_added {
     });
 }}
 
+in_namespace! { link_watch_reports_route_changes_except_own_additions {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let mut watch = LinkWatch::open().unwrap();
+        for (change, reported) in [
+            ("add blackhole 10.1.0.0/16 proto 213", false),
+            ("add blackhole 10.2.0.0/16", true),
+            ("del blackhole 10.1.0.0/16", true),
+        ] {
+            assert!(Command::new("ip").arg("route").args(change.split(' ')).status().unwrap().success());
+            // The notification is queued before `ip` gets its acknowledgement.
+            let wait = Duration::from_millis(if reported { 10_000 } else { 50 });
+            assert_eq!(tokio::time::timeout(wait, watch.changed()).await.is_ok(), reported, "{change}");
+        }
+    });
+}}
+
 in_namespace! { a_port_in_use_is_told_with_what_to_do {
     let local = SocketAddr::from(([127, 0, 0, 1], 4500));
     let _first = UdpSocket::open(local).unwrap();
