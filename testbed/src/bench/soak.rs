@@ -47,7 +47,7 @@ pub fn run(env: &TestEnv, options: &Options) -> Result<Vec<Table>> {
         for (_, phase) in options.select(&PHASES) {
             let figures = match phase {
                 Phase::Idle => idle(env, &cluster, &population, options.seconds(2, 600))?,
-                Phase::ColdStart => cold_start(&mut cluster, &population)?,
+                Phase::ColdStart => cold_start(env, &mut cluster, &population)?,
             };
             for (figure, cell) in figures {
                 env.note(format_args!("{figure}: {cell}"));
@@ -88,12 +88,13 @@ fn idle(env: &TestEnv, cluster: &Cluster, population: &Population, seconds: u32)
     ])
 }
 
-fn cold_start(cluster: &mut Cluster, population: &Population) -> Result<Figures> {
+fn cold_start(env: &TestEnv, cluster: &mut Cluster, population: &Population) -> Result<Figures> {
     cluster.edges().try_for_each(|edge| cluster.kill(edge))?;
     cluster.edges().try_for_each(|edge| cluster.reboot(edge))?;
     let restarted = Instant::now();
     cluster.edges().try_for_each(|edge| cluster.restart(edge))?;
     let census = population.run(|clients| clients.census(COLD_START_PATIENCE))?;
+    census.lost_examples.iter().for_each(|client| env.note(format_args!("lost: {client}")));
     let delays: Vec<f64> = census.answered_at.iter().map(|&at| (at - restarted).as_secs_f64()).collect();
     let delays = sorted(&delays);
     Ok(vec![

@@ -19,6 +19,7 @@ const BURST_MAX: usize = 64;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A prime. Successive echoes of a load use clients this far apart, so that their state is not adjacent in memory.
 const STRIDE: usize = 7_919;
+const LOST_EXAMPLES: usize = 5;
 /// A longer outage is reported as this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -33,6 +34,8 @@ pub struct Census {
     pub retried: usize,
     /// Tunnels that answered no echo.
     pub lost: usize,
+    /// The identity and state of the first few of them, to find them in the nodes' logs.
+    pub lost_examples: Vec<String>,
     /// When each of the other tunnels answered.
     pub answered_at: Vec<Instant>,
 }
@@ -70,7 +73,18 @@ impl Clients {
             }
         }
         let answered_at = self.members.iter().filter_map(|member| member.last_reply).collect();
-        Ok(Census { retried: retried.unwrap_or(0), lost: missing.len(), answered_at })
+        let lost_examples = missing.iter().take(LOST_EXAMPLES).map(|&at| self.describe(at)).collect();
+        Ok(Census { retried: retried.unwrap_or(0), lost: missing.len(), lost_examples, answered_at })
+    }
+
+    fn describe(&self, at: usize) -> String {
+        let client = &self.members[at].client;
+        let spis: Vec<String> = client
+            .children()
+            .iter()
+            .map(|child| format!("in {:?} out {:?}", child.spi_in, child.spi_out))
+            .collect();
+        format!("client{at}: ended: {:?}; Child SAs: [{}]", client.ended(), spis.join(", "))
     }
 
     /// Starts continuous echoes through `WATCHED` tunnels, spread evenly from the first segment to the last. They run
