@@ -78,7 +78,7 @@ impl fmt::Display for DialError {
 
 /// Keeps the lane connected until the task is aborted.
 pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) {
-    let mut wait = Duration::ZERO;
+    let (mut wait, mut flaps) = (Duration::ZERO, Flaps::default());
     loop {
         match connect(&shared, &lanes, lane).await {
             Ok(connected) => {
@@ -92,7 +92,7 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
                         lanes.end_all_but_transfers(&why);
                     }
                 }
-                wait = if started.elapsed() >= STABLE_AFTER { Duration::ZERO } else { backoff(wait) };
+                wait = flaps.delay_after(started.elapsed());
                 if &*why == PATH_FAILED {
                     // All nodes redial all lanes at once. The handshakes that prevent an election go first.
                     match lane {
@@ -122,6 +122,19 @@ pub async fn maintain(shared: Arc<LinksContext>, lanes: Arc<Lanes>, lane: Lane) 
 
 fn backoff(wait: Duration) -> Duration {
     (2 * wait).clamp(RETRY_MIN, RETRY_MAX)
+}
+
+/// The backoff for connections that end early. It is separate from that for failed attempts, which is at its maximum
+/// after a member's restart and would hide a second exit of its process for longer than the suspect timeout.
+#[derive(Default)]
+struct Flaps(Duration);
+
+impl Flaps {
+    /// Returns the delay before the next attempt, after a connection that lasted for `lifetime`.
+    fn delay_after(&mut self, lifetime: Duration) -> Duration {
+        self.0 = if lifetime >= STABLE_AFTER { Duration::ZERO } else { backoff(self.0) };
+        self.0
+    }
 }
 
 fn report(shared: &LinksContext, lanes: &Lanes, error: &DialError) {
@@ -311,6 +324,14 @@ fn tls_error(error: io::Error) -> DialError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_repeated_short_connections_delay_the_next_attempt() {
+        let mut flaps = Flaps::default();
+        let delays = [10, 10, 10, 10, 10, 10, 10, 10, 1_000, 10]
+            .map(|lifetime_ms| flaps.delay_after(Duration::from_millis(lifetime_ms)).as_millis());
+        assert_eq!(delays, [5, 10, 20, 40, 80, 160, 200, 200, 0, 5]);
+    }
 
     #[test]
     fn dial_is_refused_only_if_every_path_refuses() {
