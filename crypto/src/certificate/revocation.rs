@@ -280,6 +280,8 @@ struct CrlTable {
     complete: BTreeSet<IssuerId>,
     sources: Arc<RevocationSources>,
     statuses: Statuses,
+    /// The number of changes to `lists` and `revoked`.
+    changes: u64,
 }
 
 /// The revocation status of a certificate.
@@ -307,7 +309,9 @@ impl Revocations {
     /// Revokes a certificate without a CRL. Returns false if this was done before.
     pub fn revoke(&self, ca: IssuerId, serial: &[u8]) -> bool {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        known.revoked.entry(ca).or_default().insert(serial.into())
+        let is_new = known.revoked.entry(ca).or_default().insert(serial.into());
+        known.changes += u64::from(is_new);
+        is_new
     }
 
     pub fn set_sources(&self, sources: RevocationSources) {
@@ -337,7 +341,14 @@ impl Revocations {
             Some(old) => *old = list,
             None => lists.push(list),
         }
+        known.changes += 1;
         true
+    }
+
+    /// Returns a number that grows whenever a certificate may have been revoked, or an OCSP status is due early.
+    pub fn generation(&self) -> u64 {
+        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        known.changes + known.statuses.changes()
     }
 
     pub fn lists_of(&self, ca: IssuerId) -> Vec<Arc<RevocationList>> {

@@ -1,6 +1,6 @@
 //! The OCSP statuses that a node knows, and the certificates whose status it should ask for again.
 //!
-//! Nothing here lists the tunnels. Their owner revalidates them regularly, which marks the statuses that are due as
+//! Nothing here lists the tunnels. Their owner revalidates each when its status is due, which marks the status as
 //! wanted. A new owner therefore continues without any state from its predecessor.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,6 +70,8 @@ struct Table {
     served: BTreeSet<IssuerId>,
     wanted: BTreeSet<PathLink>,
     pruned_len: usize,
+    /// The number of revocations, and of changes that make statuses due earlier than `wanted_at` said.
+    changes: u64,
 }
 
 struct Entry {
@@ -101,6 +103,8 @@ impl Statuses {
         table.prune(now);
         let known = table.entries.get(link).and_then(|entry| entry.status);
         let status = known.into_iter().chain(answer).max_by_key(|it| (it.this_update, it.is_revoked));
+        let is_revoked = |status: Option<OcspStatus>| status.is_some_and(|it| it.is_revoked);
+        table.changes += u64::from(is_revoked(status) && !is_revoked(known));
         table.entries.insert(link.clone(), Entry { status, asked_at: now, is_answered: answer.is_some() });
     }
 
@@ -115,16 +119,32 @@ impl Statuses {
         }
     }
 
+    /// Returns the time from which `want` has an effect, or `None` if no responder is known.
+    pub(super) fn wanted_at(&self, link: &PathLink, now: i64) -> Option<i64> {
+        let table = self.table();
+        let expiry = table.entries.get(link).and_then(|entry| entry.status).map(|it| it.next_update);
+        let due = table.due_at(link, now, TUNNEL_RETRY_S);
+        let due = expiry.filter(|expiry| now < *expiry).map_or(due, |expiry| expiry.min(due));
+        table.served.contains(&link.issuer).then_some(due)
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.table().changes
+    }
+
     /// Takes the certificates to ask about. From now on, only those of the CAs in `served` are wanted.
     pub fn take_wanted(&self, served: BTreeSet<IssuerId>) -> BTreeSet<PathLink> {
         let mut table = self.table();
+        table.changes += u64::from(!served.is_subset(&table.served));
         table.served = served;
         std::mem::take(&mut table.wanted)
     }
 
     /// Makes all statuses due for a new configuration. Forgets those for which it may have no signer or no responder.
     pub fn reconsider(&self, has_responder: impl Fn(IssuerId) -> bool) {
-        self.table().entries.retain(|link, entry| {
+        let mut table = self.table();
+        table.changes += 1;
+        table.entries.retain(|link, entry| {
             entry.asked_at = 0;
             has_responder(link.issuer)
                 && entry.status.is_some_and(|status| status.is_revoked || !status.has_configured_signer)
@@ -138,7 +158,12 @@ impl Statuses {
 
 impl Table {
     fn is_due(&self, link: &PathLink, now: i64, retry_s: i64) -> bool {
-        let Some(entry) = self.entries.get(link) else { return true };
+        self.due_at(link, now, retry_s) <= now
+    }
+
+    /// Returns when to ask again, provided that the status does not expire between `now` and then.
+    fn due_at(&self, link: &PathLink, now: i64, retry_s: i64) -> i64 {
+        let Some(entry) = self.entries.get(link) else { return now };
         let pause = match entry.status.filter(|status| now < status.next_update) {
             Some(status) => {
                 ((status.next_update - status.this_update) / 2).clamp(REFRESH_S_MIN, REFRESH_S_MAX)
@@ -147,7 +172,7 @@ impl Table {
             None if entry.is_answered && entry.status.is_some_and(|it| entry.asked_at < it.next_update) => 0,
             None => retry_s,
         };
-        now - entry.asked_at >= pause
+        entry.asked_at.saturating_add(pause)
     }
 
     fn prune(&mut self, now: i64) {
@@ -221,6 +246,25 @@ mod tests {
             statuses.want(&link, now);
             let found = (statuses.is_due(&link, now), !statuses.take_wanted([CA].into()).is_empty());
             assert_eq!(found, (at_login, for_tunnel), "{answer:?} at {now}");
+            assert_eq!(statuses.wanted_at(&link, 1_000).map(|at| at <= now), Some(for_tunnel));
+        }
+    }
+
+    #[test]
+    fn changes_count_only_what_makes_a_tunnel_due_early() {
+        let (statuses, link) = (Statuses::default(), PathLink { issuer: CA, serial: vec![7] });
+        assert_eq!(statuses.wanted_at(&link, 1_000), None, "no responder is known");
+        let steps: [(&dyn Fn(), u64); 6] = [
+            (&|| drop(statuses.take_wanted([CA].into())), 1),
+            (&|| drop(statuses.take_wanted([CA].into())), 1),
+            (&|| statuses.record(&link, status(false, 1_000), 1_000), 1),
+            (&|| statuses.record(&link, status(true, 1_010), 1_010), 2),
+            (&|| statuses.record(&link, status(true, 1_020), 1_020), 2),
+            (&|| statuses.reconsider(|_| true), 3),
+        ];
+        for (step, changes) in steps {
+            step();
+            assert_eq!(statuses.changes(), changes);
         }
     }
 

@@ -252,6 +252,14 @@ impl TrustStore {
         is_trusted.then_some(()).ok_or(ChainError::UnknownIssuer)
     }
 
+    /// Returns when a valid path expires or one of its OCSP statuses is due, in Unix seconds. Until then, `revalidate`
+    /// need only be repeated if `Revocations::generation` changes.
+    pub fn next_revalidation(&self, path: &CertificationPath, now: u64) -> u64 {
+        let statuses = self.revocations.statuses();
+        let due = path.links.iter().filter_map(|link| statuses.wanted_at(link, seconds(now)));
+        u64::try_from(due.fold(path.until.saturating_add(1), i64::min)).unwrap_or(0)
+    }
+
     /// Returns what to fetch before `verify` can know whether `chain` is revoked. Returns nothing unless the chain is
     /// otherwise valid, so that only a trusted CA can name a URL.
     pub fn missing_crls(&self, chain: &[Certificate], purposes: &[&[usize]], now: u64) -> Vec<MissingCrl> {

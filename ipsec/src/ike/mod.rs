@@ -22,12 +22,13 @@
 //! | negotiation | `negotiate`, `ke_retry`, `nat` |
 //! | keys and authentication | `keys`, `authentication`, `managed_users`, `ppk`, `reauth` |
 //! | local state | `sa`, `sa_table`, `timer`, `handover` (half-open SAs for the next owner) |
-//! | locally triggered actions | `timeout`, `keepalive`, `terminate`, `unadmitted` |
+//! | locally triggered actions | `timeout`, `keepalive`, `terminate`, `unadmitted`, `certificate_checks` |
 //! | reporting | `outline`, `event`, `diagnosis` (causes of failed attempts) |
 
 pub mod keys;
 
 mod authentication;
+mod certificate_checks;
 mod create_child;
 mod crl_wait;
 mod diagnosis;
@@ -81,6 +82,7 @@ use crate::types::{ChildSpi, Millis, Segment, Spi};
 use crate::wire::ExchangeType;
 use crate::{limits, wire};
 
+use certificate_checks::CertificateChecks;
 use crl_wait::CrlWaits;
 use fragments::Fragments;
 use initiator::Starts;
@@ -106,6 +108,8 @@ pub trait View {
     fn tombstone(&self, spi: Spi) -> Option<Arc<Tombstone>>;
     /// Returns all IKE SAs of the engine's segment.
     fn records(&self) -> Vec<Arc<IkeRecord>>;
+    /// Returns the IKE SA of the Child SA with this inbound SPI.
+    fn ike_of(&self, child: ChildSpi) -> Option<Spi>;
     /// Returns the IKE SAs of this peer identity and connection, in all segments and phases.
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>>;
     /// Returns the IKE SAs of this connection with any peer, in all segments and phases.
@@ -230,6 +234,7 @@ pub struct Endpoint {
     fragments: Fragments,
     crl_waits: CrlWaits,
     unadmitted: Unadmitted,
+    certificates: CertificateChecks,
     recovery: Recovery,
     keepalives: Keepalives,
     /// The rate limit of liveness checks: each advances this time by `LIVENESS_SPACING_MS`.
@@ -250,6 +255,7 @@ impl Endpoint {
             fragments: Fragments::default(),
             crl_waits: CrlWaits::default(),
             unadmitted: Unadmitted::default(),
+            certificates: CertificateChecks::default(),
             recovery: Recovery::default(),
             keepalives: Keepalives::default(),
             liveness_booked_until: Millis(0),
@@ -324,6 +330,7 @@ impl Endpoint {
                 Some(sa) => {
                     sa.refresh(&record, ctx);
                     self.unadmitted.review(&record, ctx);
+                    self.certificates.track(&record);
                     self.recovery.track(&record, ctx);
                     self.keepalives.track(&record, ctx.now);
                 }
@@ -331,6 +338,7 @@ impl Endpoint {
             },
             None => {
                 self.sas.remove(&spi);
+                self.certificates.forget(spi);
                 self.recovery.forget(spi);
                 self.starts.ended(ctx.now);
             }
@@ -345,12 +353,9 @@ impl Endpoint {
         }
         let Some(sa) = self.sas.get_mut(&old).filter(|sa| sa.timers.has_commands()) else { return };
         let children = &sa.timers.children;
-        let has_them = |other: &Arc<IkeRecord>| {
-            other.spi != old && other.children.iter().any(|child| children.contains_key(&child.spi_in))
-        };
         let new_spi = match record.map(|record| record.phase) {
             Some(Phase::Replaced { successor }) => Some(successor),
-            _ => ctx.view.records().iter().find(|other| has_them(other)).map(|other| other.spi),
+            _ => children.keys().find_map(|&child| ctx.view.ike_of(child)),
         };
         let (close, commands) = sa.timers.take_commands();
         let Some(new_spi) = new_spi else { return };
@@ -465,6 +470,7 @@ impl Endpoint {
             Some(sa) => {
                 self.sas.insert(record.spi, sa);
                 self.unadmitted.review(record, ctx);
+                self.certificates.track(record);
                 self.recovery.track(record, ctx);
                 self.keepalives.track(record, ctx.now);
             }

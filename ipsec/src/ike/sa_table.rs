@@ -37,10 +37,6 @@ impl SaTable {
         self.sas.len()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Spi, &Sa)> {
-        self.sas.iter().map(|(&spi, sa)| (spi, &**sa))
-    }
-
     pub fn insert(&mut self, spi: Spi, sa: Sa) {
         self.remove(&spi);
         self.sas.insert(spi, Box::new(sa));

@@ -1,35 +1,15 @@
 //! Terminates IKE SAs on administrator or RADIUS request, session timeout, a configuration change (`unadmitted`), or
-//! when the peer's certificate is revoked, expired or no longer trusted.
+//! when the peer's certificate is revoked, expired or no longer trusted (`certificate_checks`).
 //!
 //! A peer can block our Delete by leaving an earlier request unanswered. So the Child SAs are removed at once, and the
 //! Delete follows when the window allows it.
 
-use crypto::certificate::ChainError;
-
-use crate::limits::TERMINATE_BATCH_MAX;
 use crate::record::{CloseReason, IkeRecord, Phase, Step};
 
 use super::informational::colliding_ike_sa;
 use super::{Action, Context, Endpoint};
 
 impl Endpoint {
-    /// Closes up to `TERMINATE_BATCH_MAX` IKE SAs whose certificates are no longer valid. Returns true if there may be
-    /// more.
-    //= RV-5
-    pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
-        let open = self.sas.iter().filter(|(_, sa)| sa.timers.close.is_none());
-        let failures =
-            open.filter_map(|(spi, _)| Some((spi, certificate_failure(&*ctx.view.record(spi)?, ctx)?)));
-        let failures: Vec<_> = failures.take(TERMINATE_BATCH_MAX).collect();
-        for (spi, why) in &failures {
-            if let Some(sa) = self.sas.get_mut(spi) {
-                sa.timers.close(*why);
-                sa.wake();
-            }
-        }
-        failures.len() == TERMINATE_BATCH_MAX
-    }
-
     /// Removes the Child SAs of a terminated or expired IKE SA whose Delete is blocked by an outstanding request.
     pub(super) fn close_while_outstanding(
         &mut self,
@@ -52,15 +32,4 @@ impl Endpoint {
 pub(super) fn closing_steps(record: &IkeRecord, why: CloseReason) -> Vec<Step> {
     let gone = record.children.iter().map(|child| Step::RemoveChild { spi_in: child.spi_in, why });
     gone.chain([Step::SetPhase(Phase::Closing { why })]).collect()
-}
-
-/// Returns why the peer's certificate is no longer acceptable. Returns `None` if it is valid, if the peer did not use
-/// one, or if its connection no longer requires one.
-fn certificate_failure(record: &IkeRecord, ctx: &Context<'_>) -> Option<CloseReason> {
-    let path = record.certified.as_ref().filter(|_| record.phase == Phase::Established)?;
-    let authorities = ctx.gateway.connection(&record.connection)?.remote_auth.trust_store()?;
-    authorities.revalidate(path, ctx.utc.0 / 1_000).err().map(|distrust| match distrust {
-        ChainError::Revoked => CloseReason::Revoked,
-        _ => CloseReason::Distrusted,
-    })
 }

@@ -94,8 +94,11 @@ impl View for LabView<'_> {
     fn ike_spi_taken(&self, spi: Spi) -> bool {
         self.records.contains_key(&spi) || self.tombstones.contains_key(&spi)
     }
+    fn ike_of(&self, child: ChildSpi) -> Option<Spi> {
+        self.records.values().find(|record| record.child(child).is_some()).map(|record| record.spi)
+    }
     fn child_spi_taken(&self, spi: ChildSpi) -> bool {
-        self.records.values().any(|record| record.child(spi).is_some())
+        self.ike_of(spi).is_some()
     }
     fn is_stale_ike(&self, spi: Spi) -> bool {
         self.stale.ike.contains(&spi)

@@ -138,6 +138,24 @@ fn mass_revocation_closes_sas_in_batches() {
     assert!(lab.records.values().all(|it| it.phase == Phase::Closing { why: CloseReason::Revoked }));
 }
 
+#[test]
+fn expired_certificate_is_found_without_any_change() {
+    let corp = Corp(Ca::root("Corp"));
+    let mut lab = Lab::with(corp.policy());
+    let mut anna = corp.connect(&mut lab, "anna", 7);
+    check(&mut lab, &mut anna);
+    let until = lab.only().certified.as_ref().unwrap().until as u64;
+    for (at, expected) in [(until, vec![]), (until + 1, vec![CloseReason::Distrusted])] {
+        lab.engine(|engine, ctx| {
+            ctx.utc.0 = at * 1_000;
+            engine.check_certificates(ctx)
+        });
+        let sent = lab.sleep(0);
+        lab.continue_with(&mut anna, &sent);
+        assert_eq!(downs(&lab), expected);
+    }
+}
+
 /// Removing a CA disconnects its peers. Peers that authenticated with a pre-shared key are not checked.
 #[test]
 fn removing_ca_disconnects_its_peers() {
@@ -149,9 +167,13 @@ fn removing_ca_disconnects_its_peers() {
     check(&mut lab, &mut anna);
     assert!(anna.is_up(), "the connection no longer requires certificates");
     lab.gateway.connections[0].remote_auth = remote_auth;
+    lab.gateway.revision += 1;
     check(&mut lab, &mut anna);
     assert!(anna.is_up());
     lab.gateway.connections[0].remote_auth = Auth::Certificate(trusting(&other_ca));
+    check(&mut lab, &mut anna);
+    assert!(anna.is_up(), "nothing is rechecked until the revision changes");
+    lab.gateway.revision += 1;
     check(&mut lab, &mut anna);
     assert_eq!(downs(&lab), [CloseReason::Distrusted]);
 

@@ -68,8 +68,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(900);
 /// Maximum concurrent fetches, apart from those for which an authentication waits.
 const FETCHES_MAX: usize = 4;
 
-/// Interval for rechecking peer certificates in all segments, in addition to the check after a new CRL or
-/// configuration. Certificates expire, and a segment may have changed owner.
+/// Interval at which the segments recheck the peer certificates that are due. A new CRL or configuration starts a check
+/// at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Pause between two segments. With `ipsec::limits::TERMINATE_BATCH_MAX`, it bounds a large CRL's impact on traffic.
@@ -473,7 +473,7 @@ async fn fetch_one(
     }
 }
 
-/// Requests each locally served segment in turn to recheck the certificates of its peers.
+/// Requests each locally served segment in turn to recheck the certificates that are due.
 async fn recheck_certificates(routes: Mailboxes, gateway: CurrentGateway, updated: Arc<Notify>) {
     let mut enforced = gateway.enforced();
     loop {

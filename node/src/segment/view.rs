@@ -106,6 +106,10 @@ impl View for SegmentView<'_> {
         self.state.records_of(self.segment).cloned().collect()
     }
 
+    fn ike_of(&self, child: ChildSpi) -> Option<Spi> {
+        self.state.sas().ike_of(child)
+    }
+
     fn of_peer(&self, connection: &str, peer: &Identity) -> Vec<Arc<IkeRecord>> {
         sas_of(&self.state, connection, Some(peer)).cloned().collect()
     }

@@ -1,0 +1,99 @@
+//! Rechecks the certificates of connected peers, and closes the IKE SAs of those that are no longer valid.
+//!
+//! An SA is due when its record has changed, when its certificate expires and when its OCSP status should be renewed.
+//! All SAs are due after a change of the configuration or of the revocations.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crypto::certificate::ChainError;
+
+use crate::limits::TERMINATE_BATCH_MAX;
+use crate::record::{CloseReason, IkeRecord, Phase};
+use crate::types::Spi;
+
+use super::{Context, Endpoint};
+
+/// The established IKE SAs of one segment whose peers have a certificate. Times are in Unix seconds.
+#[derive(Default)]
+pub(super) struct CertificateChecks {
+    due: BTreeMap<Spi, u64>,
+    order: BTreeSet<(u64, Spi)>,
+    /// The revision of the configuration and the generation of its revocations, as of the last check.
+    checked_against: (u64, u64),
+}
+
+impl Endpoint {
+    /// Checks the certificates that are due, and closes up to `TERMINATE_BATCH_MAX` IKE SAs. Returns true if there may
+    /// be more.
+    //= RV-5
+    pub fn check_certificates(&mut self, ctx: &mut Context<'_>) -> bool {
+        let (checks, now) = (&mut self.certificates, ctx.utc.0 / 1_000);
+        checks.follow((ctx.gateway.revision, ctx.gateway.revocations.generation()));
+        let mut closed = 0;
+        while closed < TERMINATE_BATCH_MAX
+            && let Some(spi) = checks.take_due(now)
+        {
+            let Some(record) = ctx.view.record(spi) else { continue };
+            match revalidate(&record, now, ctx) {
+                Ok(next) => checks.schedule(spi, next.max(now + 1)),
+                Err(why) => {
+                    if let Some(sa) = self.sas.get_mut(&spi).filter(|sa| sa.timers.close.is_none()) {
+                        sa.timers.close(why);
+                        sa.wake();
+                        closed += 1;
+                    }
+                }
+            }
+        }
+        closed == TERMINATE_BATCH_MAX
+    }
+}
+
+impl CertificateChecks {
+    /// Makes a new or changed record due.
+    pub fn track(&mut self, record: &IkeRecord) {
+        match record.certified.is_some() && record.phase == Phase::Established {
+            true => self.schedule(record.spi, 0),
+            false => self.forget(record.spi),
+        }
+    }
+
+    pub fn forget(&mut self, spi: Spi) {
+        if let Some(at) = self.due.remove(&spi) {
+            self.order.remove(&(at, spi));
+        }
+    }
+
+    /// Makes all SAs due if the basis of their last check has changed.
+    fn follow(&mut self, basis: (u64, u64)) {
+        if std::mem::replace(&mut self.checked_against, basis) != basis {
+            self.due.values_mut().for_each(|at| *at = 0);
+            self.order = self.due.keys().map(|&spi| (0, spi)).collect();
+        }
+    }
+
+    fn schedule(&mut self, spi: Spi, at: u64) {
+        self.forget(spi);
+        self.due.insert(spi, at);
+        self.order.insert((at, spi));
+    }
+
+    fn take_due(&mut self, now: u64) -> Option<Spi> {
+        let &(_, spi) = self.order.first().filter(|(at, _)| *at <= now)?;
+        self.forget(spi);
+        Some(spi)
+    }
+}
+
+/// Returns the time of the next check, or why the peer's certificate is no longer acceptable. A connection that no
+/// longer requires a certificate accepts any.
+fn revalidate(record: &IkeRecord, now: u64, ctx: &Context<'_>) -> Result<u64, CloseReason> {
+    let path = record.certified.as_ref().filter(|_| record.phase == Phase::Established);
+    let authorities = ctx.gateway.connection(&record.connection).and_then(|it| it.remote_auth.trust_store());
+    let Some((path, authorities)) = path.zip(authorities) else { return Ok(u64::MAX) };
+    match authorities.revalidate(path, now) {
+        Ok(()) => Ok(authorities.next_revalidation(path, now)),
+        Err(ChainError::Revoked) => Err(CloseReason::Revoked),
+        Err(_) => Err(CloseReason::Distrusted),
+    }
+}
