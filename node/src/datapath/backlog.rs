@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Packets and commands therefore have the same effect as if `Inherit` had installed everything. Each IKE SA is
-//! installed once, so a removed Child SA does not return (I5). A packet that finds its SA in the backlog pays for the
-//! installation, which allocates and locks; without a backlog, the cost per packet is one comparison.
+//! installed once, so a removed Child SA does not return (I5). While there is a backlog, a packet's lookups and
+//! installation allocate and lock; without one, the cost per packet is one comparison.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -19,6 +19,7 @@ use ipsec::esp::Arrival;
 use ipsec::types::{ChildSpi, Millis, Segment, Spi};
 use ipsec::wire;
 
+use super::directory::Directory;
 use super::message::WorkerCommand;
 use super::worker::WorkerCore;
 use crate::io::clock::Clock;
@@ -32,8 +33,8 @@ pub trait InheritedSas: fmt::Debug + Send + Sync {
     fn ike_of_child(&self, child: ChildSpi) -> Option<Spi>;
     /// Returns the IKE SA, in any segment, that has leased an inner address.
     fn ike_of_address(&self, address: IpAddr) -> Option<Spi>;
-    /// Returns the IKE SAs with packets for which the two lookups above fail. They are installed at once.
-    fn unindexed(&self) -> Vec<Spi>;
+    /// Returns the IKE SAs that have requested a Child SA. No lookup finds its packets, so they are installed at once.
+    fn requesting(&self) -> Vec<Spi>;
     /// Returns the IKE SA with the lowest SPI that is not below `spi`.
     fn first_from(&self, spi: Spi) -> Option<Spi>;
     /// Returns the commands that install an IKE SA; none if it is unknown.
@@ -41,8 +42,9 @@ pub trait InheritedSas: fmt::Debug + Send + Sync {
 }
 
 /// The segments that have SAs left to install, oldest first.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Backlog {
+    directory: Directory,
     segments: Vec<Pending>,
     last_batch: Millis,
 }
@@ -57,6 +59,10 @@ struct Pending {
 }
 
 impl Backlog {
+    pub fn new(directory: Directory) -> Backlog {
+        Backlog { directory, segments: Vec::new(), last_batch: Millis(0) }
+    }
+
     fn find(&mut self, segment: Segment) -> Option<&mut Pending> {
         self.segments.iter_mut().find(|pending| pending.segment == segment)
     }
@@ -65,9 +71,9 @@ impl Backlog {
 impl<C: Clock> WorkerCore<C> {
     /// Adds a segment that has just been served to the backlog.
     pub fn inherit(&mut self, segment: Segment, sas: Arc<dyn InheritedSas>, now: Millis) {
-        let unindexed = sas.unindexed();
+        let requesting = sas.requesting();
         self.backlog.segments.push(Pending { segment, sas, installed: HashSet::new(), next: Spi(0) });
-        unindexed.into_iter().for_each(|ike| self.install_ike(ike, now));
+        requesting.into_iter().for_each(|ike| self.install_ike(ike, now));
     }
 
     /// Installs the SAs that `command` affects.
@@ -104,13 +110,13 @@ impl<C: Clock> WorkerCore<C> {
         }
     }
 
-    /// Installs the SA of an inner packet.
+    /// Installs every SA that might carry an inner packet, so that the table makes its usual choice among them.
     pub fn install_for_destination(&mut self, destination: IpAddr, now: Millis) {
+        let Some(newest) = self.backlog.segments.last() else { return };
         // Any lease that has changed since an older segment was inherited comes with a command.
-        let newest = self.backlog.segments.last();
-        if let Some(ike) = newest.and_then(|pending| pending.sas.ike_of_address(destination)) {
-            self.install_ike(ike, now);
-        }
+        let leaseholder = newest.sas.ike_of_address(destination);
+        let routed: Vec<Spi> = self.backlog.directory.read().routed(destination).collect();
+        leaseholder.into_iter().chain(routed).for_each(|ike| self.install_ike(ike, now));
     }
 
     /// Installs this millisecond's share of the backlog. Returns whether any is left.

@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use ipsec::esp::{Flow, Routes, selectors};
@@ -100,6 +101,11 @@ impl Index {
         Some(spi.segment())
     }
 
+    /// Returns the IKE SAs with a route to `destination`, of any prefix length.
+    pub fn routed(&self, destination: IpAddr) -> impl Iterator<Item = Spi> {
+        self.routes.candidates(destination).flatten().copied()
+    }
+
     /// Returns true if a packet of `segment` may have come by the shared MAC address, so that its owner has a copy. One
     /// that has come out of a tunnel has not.
     pub fn may_be_shared(&self, flow: &Flow, segment: Segment, now: Millis) -> bool {
@@ -108,7 +114,7 @@ impl Index {
             has(child.remote(), flow.source) && has(&child.selectors[..child.local_len], flow.destination)
         };
         self.admitted.contains(segment, now)
-            && !self.routes.candidates(flow.source).flatten().flat_map(|&spi| self.children(spi)).any(accepts)
+            && !self.routed(flow.source).flat_map(|spi| self.children(spi)).any(accepts)
     }
 
     fn children(&self, spi: Spi) -> &[Child] {

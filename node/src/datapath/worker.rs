@@ -141,7 +141,7 @@ impl<C: Clock> EventLoop<C> {
         Ok(EventLoop {
             core: WorkerCore {
                 table: Table::new(),
-                backlog: Backlog::default(),
+                backlog: Backlog::new(queues.directory.clone()),
                 ports,
                 waiting: WaitQueues::default(),
                 traps: Traps::default(),

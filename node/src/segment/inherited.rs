@@ -101,8 +101,8 @@ impl InheritedSas for Inherited {
         self.state.leases().holder(address)
     }
 
-    fn unindexed(&self) -> Vec<Spi> {
-        self.state.sas().unindexed(self.guard.segment).collect()
+    fn requesting(&self) -> Vec<Spi> {
+        self.state.sas().requesting(self.guard.segment).collect()
     }
 
     fn first_from(&self, spi: Spi) -> Option<Spi> {

@@ -38,7 +38,7 @@ pub struct RecordCertificates {
 
 #[derive(Clone, Debug, Default)]
 pub struct Certificates {
-    table: OrdMap<([u8; 32], Vec<u8>), Arc<IssuedCertificate>>,
+    pub(super) table: OrdMap<([u8; 32], Vec<u8>), Arc<IssuedCertificate>>,
 }
 
 impl Certificates {

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! `index`, `stored` and `usage` hold derived data of `sas` and `pools`, which is not part of a snapshot. `backup` and
-//! `successor` found a new cluster on a part of the state.
+//! `successor` found a new cluster on a part of the state. `digest` lets nodes compare their states.
 //!
 //! `State` is a persistent data structure: clones are cheap and independent, so readers can hold one while the next
 //! command is applied. `apply` depends only on the state, the index and the command, never on a clock, randomness or
@@ -29,6 +29,7 @@ mod codec;
 mod command;
 mod config;
 mod cookies;
+mod digest;
 mod index;
 pub mod limits;
 mod members;
@@ -60,6 +61,7 @@ pub use codec::DecodeError;
 pub use command::{AddMember, Command, CreateCluster};
 pub use config::{Configuration, Configurations, Configure};
 pub use cookies::{Cookies, RotateCookieSecret};
+pub use digest::RunningDigest;
 pub use members::{Draining, Member, Members, NewMember, NodeId, ProcessStart, Suffrage, Unfence, VotersAt};
 pub use outcome::{Effect, Outcome, Refusal, Reserved, Touched};
 pub use pools::{Lease, LeaseStatus, Leases};
@@ -182,7 +184,7 @@ impl State {
                 let assigned = self.segments.assign(assign, &self.members)?;
                 deposed.iter().for_each(|&node| self.members.mark_deposed(node, self.applied));
                 for &(segment, epoch) in &assigned {
-                    self.sas.renew(segment, epoch);
+                    self.sas.records.renew(segment, epoch);
                 }
                 let mut touched: Vec<Touched> =
                     assigned.iter().map(|&(segment, _)| Touched::Segment(segment)).collect();

@@ -53,7 +53,7 @@ impl PartialEq for StoredLease {
 
 #[derive(Clone, Debug, Default)]
 pub struct Leases {
-    table: OrdMap<IpAddr, Arc<StoredLease>>,
+    pub(super) table: OrdMap<IpAddr, Arc<StoredLease>>,
     by_peer: Index<IpAddr>,
     /// Oldest first.
     released: OrdSet<(u64, IpAddr)>,
@@ -81,11 +81,7 @@ impl Leases {
 
     /// Returns the leases in address order, IPv4 first.
     pub fn iter(&self) -> impl Iterator<Item = &Lease> {
-        self.stored().map(|stored| &stored.lease)
-    }
-
-    pub(super) fn stored(&self) -> impl Iterator<Item = &StoredLease> {
-        self.table.values().map(Arc::as_ref)
+        self.table.values().map(|stored| &stored.lease)
     }
 
     /// Returns the number of addresses in use.

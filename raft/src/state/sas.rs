@@ -16,13 +16,13 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipsec::policy::Identity;
 use ipsec::record::{Change, ChildRecord, Claimed, CloseReason, IkeRecord, Refusal, Step};
-use ipsec::types::{ChildSpi, Epoch, EspSeq, Revision, Segment, Spi};
+use ipsec::types::{ChildSpi, EspSeq, Revision, Segment, Spi};
 
 use super::index::Index;
 use super::limits::LEASES_PER_SA_MAX;
 use super::members::ensure;
 use super::pools::Leases;
-use super::stored::StoredRecord;
+use super::stored::Records;
 use super::terminate::Selection;
 use super::usage::ConnectionCounts;
 
@@ -30,14 +30,17 @@ const ALL_SPIS: RangeInclusive<Spi> = Spi(0)..=Spi(u64::MAX);
 
 #[derive(Clone, Debug, Default)]
 pub struct Sas {
-    records: OrdMap<Spi, Arc<StoredRecord>>,
+    pub(super) records: Records,
     /// The IKE SA of each inbound Child SA SPI.
     children: OrdMap<ChildSpi, Spi>,
     by_peer: Index<Spi>,
     by_connection: Index<Spi>,
     by_peer_address: Index<Spi>,
-    /// The records for which `is_indexed` is false.
-    unindexed: OrdSet<Spi>,
+    /// The records with a RADIUS session, by its id and by its user name.
+    by_session: Index<Spi>,
+    by_session_user: Index<Spi>,
+    /// The records whose outstanding request offers a Child SA.
+    requesting: OrdSet<Spi>,
     /// Derived from `records`, so that metrics need not walk them. Not part of a snapshot.
     counts: OrdMap<Segment, SaCount>,
     pub(super) connections: ConnectionCounts,
@@ -69,26 +72,21 @@ type Writes = BTreeMap<Spi, Option<IkeRecord>>;
 
 impl Sas {
     pub fn get(&self, spi: Spi) -> Option<&Arc<IkeRecord>> {
-        self.records.get(&spi).map(|stored| stored.get())
+        self.records.get(spi)
     }
 
     /// Returns the records in SPI order, which groups them by segment.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        self.stored().map(StoredRecord::get)
-    }
-
-    pub(super) fn stored(&self) -> impl Iterator<Item = &StoredRecord> {
-        self.records.values().map(Arc::as_ref)
+        self.records.iter().map(|(_, stored)| stored.get())
     }
 
     pub fn of_segment(&self, segment: Segment) -> impl Iterator<Item = &Arc<IkeRecord>> {
-        self.records.range(spis_of(segment)).map(|(_, stored)| stored.get())
+        self.records.range(segment, ..).map(|(_, stored)| stored.get())
     }
 
     /// Returns the SPIs of a segment's records from `first` on, in order, without reading the records.
     pub fn spis_from(&self, segment: Segment, first: Spi) -> impl Iterator<Item = Spi> {
-        let (start, end) = spis_of(segment).into_inner();
-        self.records.range(first.max(start)..).map(|(&spi, _)| spi).take_while(move |spi| *spi <= end)
+        self.records.range(segment, first..).map(|(spi, _)| spi)
     }
 
     pub fn of_peer(&self, peer: &Identity) -> impl Iterator<Item = &Arc<IkeRecord>> {
@@ -123,10 +121,21 @@ impl Sas {
         candidates.filter(move |record| record.path.peer.ip() == peer)
     }
 
-    /// Returns the records of a segment that have packets for which neither `ike_of` nor a lease finds them: those with
-    /// remote networks, and those that have requested a Child SA.
-    pub fn unindexed(&self, segment: Segment) -> impl Iterator<Item = Spi> {
-        self.unindexed.range(spis_of(segment)).copied()
+    /// Returns the records that carry the RADIUS session `id`.
+    pub fn of_session(&self, id: Spi) -> impl Iterator<Item = &Arc<IkeRecord>> {
+        let candidates = self.by_session.candidates(&id, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| session_id(record) == Some(id))
+    }
+
+    /// Returns the records with a RADIUS session of this user.
+    pub fn of_session_user(&self, user: &[u8]) -> impl Iterator<Item = &Arc<IkeRecord>> {
+        let candidates = self.by_session_user.candidates(user, ALL_SPIS).filter_map(|spi| self.get(spi));
+        candidates.filter(move |record| session_user(record) == Some(user))
+    }
+
+    /// Returns the records of a segment that have requested a Child SA, which `ike_of` does not find yet.
+    pub fn requesting(&self, segment: Segment) -> impl Iterator<Item = Spi> {
+        self.requesting.range(spis_of(segment)).copied()
     }
 
     /// Returns the IKE SA of an inbound Child SA SPI, without reading the record.
@@ -149,7 +158,7 @@ impl Sas {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.len() == 0
     }
 
     pub fn children_len(&self) -> usize {
@@ -278,7 +287,7 @@ impl Sas {
         }
         for (spi, record) in writes {
             let Some(record) = record else {
-                self.records.remove(&spi);
+                self.records.remove(spi);
                 continue;
             };
             assert_eq!(record.spi, spi, "a record is stored under its own SPI");
@@ -299,7 +308,7 @@ impl Sas {
                 }
             }
             self.count_added(&record);
-            self.records.insert(spi, StoredRecord::new(record));
+            self.records.insert(record);
         }
     }
 
@@ -308,9 +317,11 @@ impl Sas {
         self.by_connection.update(spi, old.map(|it| &it.connection), new.map(|it| &it.connection));
         self.by_peer_address.update(spi, old.map(|it| it.path.peer.ip()), new.map(|it| it.path.peer.ip()));
         self.connections.update(spi.segment(), old, new);
-        match (old.is_none_or(is_indexed), new.is_none_or(is_indexed)) {
-            (true, false) => drop(self.unindexed.insert(spi)),
-            (false, true) => drop(self.unindexed.remove(&spi)),
+        self.by_session.update(spi, old.and_then(session_id), new.and_then(session_id));
+        self.by_session_user.update(spi, old.and_then(session_user), new.and_then(session_user));
+        match (old.is_some_and(is_requesting), new.is_some_and(is_requesting)) {
+            (false, true) => drop(self.requesting.insert(spi)),
+            (true, false) => drop(self.requesting.remove(&spi)),
             (true, true) | (false, false) => {}
         }
     }
@@ -329,17 +340,8 @@ impl Sas {
         let mut record = IkeRecord::clone(self.get(ike).expect("the indexed record exists"));
         let child = record.children.iter_mut().find(|child| child.spi_in == spi_in);
         let result = change(child.expect("the indexed Child SA exists"));
-        self.records.insert(ike, StoredRecord::new(record));
+        self.records.insert(record);
         Some(result)
-    }
-
-    /// Starts a new epoch for all records of a segment; see `blocks::renew`.
-    pub(super) fn renew(&mut self, segment: Segment, epoch: Epoch) {
-        let spis: Vec<Spi> = self.spis_from(segment, Spi(0)).collect();
-        for spi in spis {
-            let stored = self.records.get_mut(&spi).expect("the record was just listed");
-            *stored = StoredRecord::renewed(stored.clone(), epoch);
-        }
     }
 
     /// Restores a record from a snapshot.
@@ -350,20 +352,22 @@ impl Sas {
         }
         self.update_indices(spi, None, Some(&record));
         self.count_added(&record);
-        ensure(self.records.insert(spi, StoredRecord::new(record)).is_none(), "a duplicate IKE SPI")
+        ensure(self.records.insert(record), "a duplicate IKE SPI")
     }
 
     pub(super) fn check(&self, leases: &Leases) -> Result<(), &'static str> {
         let mut children = 0;
         let mut held = 0;
-        for (&spi, stored) in &self.records {
+        for (spi, stored) in self.records.iter() {
             let record = stored.get();
             ensure(record.spi == spi && !spi.is_zero(), "a record stored under the wrong SPI")?;
             ensure(record.revision > Revision(0), "a record without a revision")?;
             let listed = self.by_peer.contains(&record.peer_id, spi)
                 && self.by_connection.contains(&record.connection, spi)
                 && self.by_peer_address.contains(&record.path.peer.ip(), spi)
-                && self.unindexed.contains(&spi) != is_indexed(record);
+                && session_id(record).is_none_or(|id| self.by_session.contains(&id, spi))
+                && session_user(record).is_none_or(|user| self.by_session_user.contains(&user, spi))
+                && self.requesting.contains(&spi) == is_requesting(record);
             ensure(listed, "a record missing from an index")?;
             for child in &record.children {
                 ensure(self.children.get(&child.spi_in) == Some(&spi), "a Child SA missing from the index")?;
@@ -394,14 +398,16 @@ fn spis_of(segment: Segment) -> RangeInclusive<Spi> {
     Spi(first)..=Spi(first | (u64::MAX >> 8))
 }
 
-/// Returns whether every packet of the record leads to it: an outer one by `find_child`, an inner one by the lease of
-/// its destination.
-fn is_indexed(record: &IkeRecord) -> bool {
-    let mut remote = record.children.iter().flat_map(|child| &child.remote_ts);
-    record.requested_child().is_none()
-        && remote.all(|selector| {
-            selector.start == selector.end && record.inner_addresses.contains(&selector.start)
-        })
+fn is_requesting(record: &IkeRecord) -> bool {
+    record.requested_child().is_some()
+}
+
+fn session_id(record: &IkeRecord) -> Option<Spi> {
+    record.session.as_ref().map(|session| session.id)
+}
+
+fn session_user(record: &IkeRecord) -> Option<&[u8]> {
+    record.session.as_ref().map(|session| &session.user[..])
 }
 
 /// Checks that no Child SA SPI occurs twice in `writes`. That suffices: new SPIs were free, and moved ones come from

@@ -1,4 +1,4 @@
-//! Serializes the state as a stream of records, and computes the digest over them.
+//! Serializes the state as a stream of records.
 //!
 //! ```text
 //!   header  cluster  member*  segment*  ike*  lease*  user*  configuration*  upload*  certificate*  cookies  tombstone*  token*  end
@@ -13,7 +13,6 @@
 use std::io::{self, Read, Write};
 
 use crypto::Secret;
-use crypto::hash::sha256;
 use ipsec::mutants::Mutant;
 use ipsec::policy::{Identity, ManagedUser};
 use ipsec::record::IkeRecord;
@@ -24,6 +23,7 @@ use super::State;
 use super::codec::{self, DecodeError, FORMAT, Result, required, strip_format};
 use super::config::Configuration;
 use super::cookies::Cookies;
+use super::digest::Digest;
 use super::limits::{REVISION_RECORD_LEN_MAX, SNAPSHOT_RECORD_LEN_MAX};
 use super::members::{Member, NodeId};
 use super::pools::{Lease, LeaseStatus};
@@ -50,37 +50,6 @@ pub enum SnapshotError {
 }
 
 impl State {
-    /// Returns a digest that is equal on all nodes with the same applied index (I10). It excludes the applied index, so
-    /// no-op commands do not change it. Encodes only the SAs, leases and revisions that have changed since the last call, but
-    /// visits all of them.
-    pub fn digest(&self) -> [u8; 32] {
-        let mut digest = Digest(Vec::with_capacity(32 * (self.sas.len() + self.leases.held_len())));
-        self.before_sas().for_each(|record| digest.add(&record));
-        for stored in self.sas.stored() {
-            digest.0.extend_from_slice(stored.hash.get_or_init(|| sha256(&[&encode_sa(stored.get())])));
-        }
-        for stored in self.leases.stored() {
-            digest.0.extend_from_slice(stored.hash.get_or_init(|| sha256(&[&encode_lease(&stored.lease)])));
-        }
-        for stored in self.users.stored() {
-            digest.0.extend_from_slice(
-                stored.hashes.get_or_init(|| sha256(&[&encode_user(&stored.value)]).to_vec()),
-            );
-        }
-        for stored in self.configurations.stored() {
-            let hashes =
-                || encode_revision(&stored.value.configuration).iter().flat_map(|it| sha256(&[it])).collect();
-            digest.0.extend_from_slice(stored.hashes.get_or_init(hashes));
-        }
-        for stored in self.configurations.upload.parts() {
-            digest.0.extend_from_slice(
-                stored.hashes.get_or_init(|| sha256(&[&encode_upload(&stored.value)]).to_vec()),
-            );
-        }
-        self.after_configurations().for_each(|record| digest.add(&record));
-        digest.finish()
-    }
-
     /// Returns the snapshot records in order. They contain cleartext keys, so the caller must encrypt them.
     pub fn snapshot(&self) -> impl Iterator<Item = Vec<u8>> {
         let mut digest = Digest::default();
@@ -156,14 +125,14 @@ impl State {
         self.before_sas().map(plain).chain(sas).chain(rest.map(plain))
     }
 
-    fn before_sas(&self) -> impl Iterator<Item = Vec<u8>> {
+    pub(super) fn before_sas(&self) -> impl Iterator<Item = Vec<u8>> {
         let cluster = self.cluster.iter().map(|it| pb::Kind::Cluster(it.into()));
         let members = self.members.iter().map(|it| pb::Kind::Member(it.into()));
         let segments = self.segments.assigned().map(|it| pb::Kind::Segment(it.into()));
         cluster.chain(members).chain(segments).map(encode_record)
     }
 
-    fn after_configurations(&self) -> impl Iterator<Item = Vec<u8>> {
+    pub(super) fn after_configurations(&self) -> impl Iterator<Item = Vec<u8>> {
         let certificates = self.certificates.iter().map(|it| pb::Kind::Certificate(it.into()));
         let cookies = std::iter::once_with(|| pb::Kind::Cookies((&self.cookies).into()));
         let tombstones = self.tombstones.iter().filter(|_| !Mutant::LostDelete.is_injected());
@@ -291,7 +260,7 @@ impl SnapshotDecoder {
 }
 
 /// Encodes a revision as one record, or in parts if it exceeds what cluster version 1 can store.
-fn encode_revision(configuration: &Configuration) -> Vec<Vec<u8>> {
+pub(super) fn encode_revision(configuration: &Configuration) -> Vec<Vec<u8>> {
     let message = pb::Configuration::from(configuration);
     if message.encoded_len() <= REVISION_RECORD_LEN_MAX {
         return vec![encode_record(pb::Kind::Configuration(message))];
@@ -301,37 +270,23 @@ fn encode_revision(configuration: &Configuration) -> Vec<Vec<u8>> {
     parts.map(|part| encode_record(pb::Kind::ConfigurationPart((&part).into()))).collect()
 }
 
-fn encode_upload(part: &Part) -> Vec<u8> {
+pub(super) fn encode_upload(part: &Part) -> Vec<u8> {
     encode_record(pb::Kind::UploadPart(part.into()))
 }
 
-/// Hash of the hashes of the records, so that their boundaries count too.
-#[derive(Default)]
-struct Digest(Vec<u8>);
-
-impl Digest {
-    fn add(&mut self, record: &[u8]) {
-        self.0.extend_from_slice(&sha256(&[record]));
-    }
-
-    fn finish(self) -> [u8; 32] {
-        sha256(&[&self.0])
-    }
-}
-
-fn encode_sa(record: &IkeRecord) -> Vec<u8> {
+pub(super) fn encode_sa(record: &IkeRecord) -> Vec<u8> {
     encode_record(pb::Kind::Ike(record.encode()))
 }
 
-fn encode_lease(lease: &Lease) -> Vec<u8> {
+pub(super) fn encode_lease(lease: &Lease) -> Vec<u8> {
     encode_record(pb::Kind::Lease(lease.into()))
 }
 
-fn encode_user(user: &ManagedUser) -> Vec<u8> {
+pub(super) fn encode_user(user: &ManagedUser) -> Vec<u8> {
     encode_record(pb::Kind::User(users::encode_user(user)))
 }
 
-fn encode_record(kind: pb::Kind) -> Vec<u8> {
+pub(super) fn encode_record(kind: pb::Kind) -> Vec<u8> {
     let message = pb::Record { kind: Some(kind), stale: None };
     let mut octets = Vec::with_capacity(1 + message.encoded_len());
     octets.push(FORMAT);

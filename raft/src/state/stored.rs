@@ -1,66 +1,174 @@
-//! One version of a record, with the results that are computed when first needed.
+//! The storage of the records, which defers the work that an assignment causes.
 //!
-//! An assignment gives every Child SA of its segments a new block. Copying those records while the entry is applied
-//! would delay a takeover by microseconds per SA, on every node. The copy is therefore made when the record is first
-//! read. It depends only on the previous version and the epoch, so no reader can tell the difference. A node that does
-//! not own a segment seldom reads its records, so several assignments may be pending.
+//! An assignment gives every Child SA of its segments a new block. Doing that while the entry is applied would delay a
+//! takeover by microseconds per SA, on every node. It therefore happens in two later steps: the first access to a
+//! segment marks its records, and the first read of a record copies it. Each step depends only on the previous version
+//! and the epoch, so no reader can tell the difference. A node that does not own a segment seldom reads its records, so
+//! several assignments may be pending.
 
+use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use imbl::OrdMap;
 use ipsec::record::IkeRecord;
-use ipsec::types::Epoch;
+use ipsec::types::{Epoch, Segment, Spi};
 
 use super::blocks;
 
-/// The most assignments that are deferred for one record.
+/// The most assignments that are deferred for one segment or record.
 const PENDING_MAX: usize = 7;
 
+/// The records of all segments.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Records {
+    segments: OrdMap<Segment, Arc<Deferred<SegmentRecords>>>,
+    len: usize,
+}
+
+pub(super) type SegmentRecords = OrdMap<Spi, Arc<StoredRecord>>;
+
+/// One version of a record.
 #[derive(Debug)]
 pub(super) struct StoredRecord {
-    record: OnceLock<Arc<IkeRecord>>,
-    /// Set until `record` is computed from it.
-    renewal: Mutex<Option<Box<Renewal>>>,
+    record: Deferred<Arc<IkeRecord>>,
     /// The record's contribution to the state digest.
     pub hash: OnceLock<[u8; 32]>,
 }
 
+impl Records {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn get(&self, spi: Spi) -> Option<&Arc<IkeRecord>> {
+        self.of_segment(spi.segment())?.get(&spi).map(|stored| stored.get())
+    }
+
+    /// Returns all records in SPI order.
+    pub fn iter(&self) -> impl Iterator<Item = (Spi, &StoredRecord)> {
+        self.segments.values().flat_map(|records| records.get()).map(|(&spi, stored)| (spi, &**stored))
+    }
+
+    /// Returns the records of one segment within `spis`, in order.
+    pub fn range(
+        &self,
+        segment: Segment,
+        spis: impl RangeBounds<Spi>,
+    ) -> impl Iterator<Item = (Spi, &StoredRecord)> {
+        let range = self.of_segment(segment).map(|records| records.range(spis));
+        range.into_iter().flatten().map(|(&spi, stored)| (spi, &**stored))
+    }
+
+    pub fn of_segment(&self, segment: Segment) -> Option<&SegmentRecords> {
+        self.segments.get(&segment).map(|records| records.get())
+    }
+
+    /// Stores a record under its SPI. Returns false if it replaces one.
+    pub fn insert(&mut self, mut record: IkeRecord) -> bool {
+        record.children.shrink_to_fit();
+        let (spi, stored) = (record.spi, StoredRecord::new(Deferred::new(Arc::new(record))));
+        let is_new = self.change(spi.segment(), |records| records.insert(spi, stored).is_none());
+        self.len += usize::from(is_new);
+        is_new
+    }
+
+    pub fn remove(&mut self, spi: Spi) {
+        self.len -= usize::from(self.change(spi.segment(), |records| records.remove(&spi).is_some()));
+    }
+
+    /// Starts a new epoch for all records of a segment, without visiting them; see `blocks::renew`.
+    pub fn renew(&mut self, segment: Segment, epoch: Epoch) {
+        if let Some(records) = self.segments.get_mut(&segment) {
+            *records = Arc::new(records.renewed(epoch));
+        }
+    }
+
+    fn change<T>(&mut self, segment: Segment, change: impl FnOnce(&mut SegmentRecords) -> T) -> T {
+        let mut records = self.of_segment(segment).cloned().unwrap_or_default();
+        let result = change(&mut records);
+        self.segments.insert(segment, Arc::new(Deferred::new(records)));
+        result
+    }
+}
+
+impl StoredRecord {
+    fn new(record: Deferred<Arc<IkeRecord>>) -> Arc<StoredRecord> {
+        Arc::new(StoredRecord { record, hash: OnceLock::new() })
+    }
+
+    pub fn get(&self) -> &Arc<IkeRecord> {
+        self.record.get()
+    }
+}
+
+/// A version equals only itself, so that a comparison of two states reads no record.
+impl PartialEq for StoredRecord {
+    fn eq(&self, other: &StoredRecord) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+/// A value that changes at the start of an epoch.
+trait Renew: Clone {
+    fn renew(&mut self, epoch: Epoch);
+}
+
+impl Renew for Arc<IkeRecord> {
+    fn renew(&mut self, epoch: Epoch) {
+        blocks::renew(Arc::make_mut(self), epoch);
+    }
+}
+
+impl Renew for SegmentRecords {
+    fn renew(&mut self, epoch: Epoch) {
+        let spis: Vec<Spi> = self.keys().copied().collect();
+        for spi in spis {
+            let stored = self.get_mut(&spi).expect("the record was just listed");
+            *stored = StoredRecord::new(stored.record.renewed(epoch));
+        }
+    }
+}
+
+/// A value whose renewals are carried out when it is first read.
+#[derive(Debug)]
+struct Deferred<T> {
+    value: OnceLock<T>,
+    /// Set until `value` is computed from it.
+    pending: Mutex<Option<Box<Pending<T>>>>,
+}
+
 /// An earlier version, and the epochs that have started since.
 #[derive(Clone, Debug)]
-struct Renewal {
-    base: Arc<StoredRecord>,
+struct Pending<T> {
+    base: T,
     epochs: [Epoch; PENDING_MAX],
     len: usize,
 }
 
-impl StoredRecord {
-    pub fn new(mut record: IkeRecord) -> Arc<StoredRecord> {
-        record.children.shrink_to_fit();
-        let record = OnceLock::from(Arc::new(record));
-        Arc::new(StoredRecord { record, renewal: Mutex::new(None), hash: OnceLock::new() })
+impl<T: Renew> Deferred<T> {
+    fn new(value: T) -> Deferred<T> {
+        Deferred { value: OnceLock::from(value), pending: Mutex::new(None) }
     }
 
-    /// Returns the version that follows `previous` at the start of `epoch`.
-    pub fn renewed(previous: Arc<StoredRecord>, epoch: Epoch) -> Arc<StoredRecord> {
-        let pending = previous.renewal.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut renewal = pending.filter(|pending| pending.len < PENDING_MAX).unwrap_or_else(|| {
-            // Computing the previous version now keeps chains of versions from forming.
-            previous.get();
-            Box::new(Renewal { base: previous, epochs: [epoch; PENDING_MAX], len: 0 })
+    /// Returns the version that follows this one at the start of `epoch`.
+    fn renewed(&self, epoch: Epoch) -> Deferred<T> {
+        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut pending = pending.filter(|pending| pending.len < PENDING_MAX).unwrap_or_else(|| {
+            // Computing this version now keeps chains of versions from forming.
+            Box::new(Pending { base: self.get().clone(), epochs: [epoch; PENDING_MAX], len: 0 })
         });
-        renewal.epochs[renewal.len] = epoch;
-        renewal.len += 1;
-        let renewal = Mutex::new(Some(renewal));
-        Arc::new(StoredRecord { record: OnceLock::new(), renewal, hash: OnceLock::new() })
+        pending.epochs[pending.len] = epoch;
+        pending.len += 1;
+        Deferred { value: OnceLock::new(), pending: Mutex::new(Some(pending)) }
     }
 
-    pub fn get(&self) -> &Arc<IkeRecord> {
-        self.record.get_or_init(|| {
-            let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let Renewal { base, epochs, len } =
-                *renewal.expect("a record without a value has a previous version");
-            let mut record = IkeRecord::clone(base.get());
-            epochs[..len].iter().for_each(|&epoch| blocks::renew(&mut record, epoch));
-            Arc::new(record)
+    fn get(&self) -> &T {
+        self.value.get_or_init(|| {
+            let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let Pending { mut base, epochs, len } =
+                *pending.expect("a deferred value has a previous version");
+            epochs[..len].iter().for_each(|&epoch| base.renew(epoch));
+            base
         })
     }
 }

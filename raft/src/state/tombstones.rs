@@ -18,7 +18,7 @@ use super::snapshot::pb;
 #[derive(Clone, Debug, Default)]
 pub struct Tombstones {
     /// Keyed by the log index of the deletion and the SPI.
-    table: OrdMap<(u64, Spi), Arc<Tombstone>>,
+    pub(super) table: OrdMap<(u64, Spi), Arc<Tombstone>>,
     by_spi: OrdMap<Spi, u64>,
 }
 

@@ -34,6 +34,13 @@ pub(super) struct Hashed<T> {
     pub hashes: OnceLock<Vec<u8>>,
 }
 
+/// A version equals only itself, so that a comparison of two states reads no value.
+impl<T> PartialEq for Hashed<T> {
+    fn eq(&self, other: &Hashed<T>) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
 impl Part {
     pub(super) fn split(upload: u64, whole: &[u8]) -> impl Iterator<Item = Part> {
         let total = whole.len() as u64;

@@ -55,7 +55,7 @@ pub enum UserAction {
 
 #[derive(Clone, Debug, Default)]
 pub struct Users {
-    by_name: OrdMap<UserName, Arc<Hashed<ManagedUser>>>,
+    pub(super) by_name: OrdMap<UserName, Arc<Hashed<ManagedUser>>>,
     by_address: OrdMap<IpAddr, Arc<UserName>>,
 }
 
@@ -99,10 +99,6 @@ impl Users {
     pub fn after(&self, name: Option<UserName>) -> impl Iterator<Item = &ManagedUser> {
         let start = name.map_or(Bound::Unbounded, Bound::Excluded);
         self.by_name.range::<_, UserName>((start, Bound::Unbounded)).map(|(_, stored)| &stored.value)
-    }
-
-    pub(super) fn stored(&self) -> impl Iterator<Item = &Hashed<ManagedUser>> {
-        self.by_name.values().map(Arc::as_ref)
     }
 
     /// Adds a user, from a command, a snapshot or a backup. A refusal may leave `self` partly changed.

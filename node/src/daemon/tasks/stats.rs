@@ -6,7 +6,7 @@ use std::time::Duration;
 use ipsec::types::{ChildSpi, Segment};
 use raft::Cluster;
 use raft::blocking::run_blocking;
-use raft::state::State;
+use raft::state::{RunningDigest, State};
 use tokio::sync::Mutex;
 
 use crate::cluster::replication::ReplicaStats;
@@ -62,20 +62,27 @@ pub fn register_handler(
 
 /// The last digest and its state. Every node asks for the digest periodically, and an idle cluster computes it once.
 #[derive(Clone, Default)]
-struct LastDigest(Arc<Mutex<(Weak<State>, [u8; 32])>>);
+struct LastDigest(Arc<Mutex<Computed>>);
+
+#[derive(Default)]
+struct Computed {
+    state: Weak<State>,
+    digest: [u8; 32],
+    running: RunningDigest,
+}
 
 impl LastDigest {
     /// Returns the applied index and digest of the current state, or `None` if the runtime is shutting down.
     async fn update(&self, cluster: &Cluster) -> Option<(u64, [u8; 32])> {
         let mut last = self.0.clone().lock_owned().await;
         let state = cluster.state();
-        if last.0.ptr_eq(&Arc::downgrade(&state)) {
-            return Some((state.applied(), last.1));
+        if last.state.ptr_eq(&Arc::downgrade(&state)) {
+            return Some((state.applied(), last.digest));
         }
         // The task owns the lock, so its result is kept even if the requester has stopped waiting.
         let compute = move || {
-            *last = (Arc::downgrade(&state), state.digest());
-            (state.applied(), last.1)
+            (last.state, last.digest) = (Arc::downgrade(&state), last.running.follow(&state));
+            (state.applied(), last.digest)
         };
         run_blocking(compute).await.ok()
     }

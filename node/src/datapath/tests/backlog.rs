@@ -15,7 +15,7 @@ const CLIENT_IKE: Spi = Spi(IKE.0 + COUNT - 1);
 /// IKE SAs with one Child SA each, on all of which the first packet counts as received.
 #[derive(Debug)]
 struct Inherited {
-    unindexed: Vec<Spi>,
+    requesting: Vec<Spi>,
 }
 
 impl InheritedSas for Inherited {
@@ -27,8 +27,8 @@ impl InheritedSas for Inherited {
         (address == IpAddr::from([10, 9, 0, 7])).then_some(CLIENT_IKE)
     }
 
-    fn unindexed(&self) -> Vec<Spi> {
-        self.unindexed.clone()
+    fn requesting(&self) -> Vec<Spi> {
+        self.requesting.clone()
     }
 
     fn first_from(&self, spi: Spi) -> Option<Spi> {
@@ -47,12 +47,12 @@ impl InheritedSas for Inherited {
 }
 
 /// Returns a worker that has inherited the segment within the current millisecond.
-fn inheriting(unindexed: Vec<Spi>) -> TestWorker {
+fn inheriting(requesting: Vec<Spi>) -> TestWorker {
     let mut env = TestWorker::new();
     env.hold_lease(Millis(u64::MAX));
     env.execute(vec![
         WorkerCommand::Serve { segment: SEGMENT, epoch: EPOCH },
-        WorkerCommand::Inherit { segment: SEGMENT, sas: Arc::new(Inherited { unindexed }) },
+        WorkerCommand::Inherit { segment: SEGMENT, sas: Arc::new(Inherited { requesting }) },
     ]);
     env
 }
@@ -93,6 +93,18 @@ fn outbound_packet_installs_only_its_sa() {
     env.inside.deliver(&downstream(100));
     env.run_once();
     assert_eq!((env.client_opens(), installed(&env)), (vec![downstream(100)], 2));
+}
+
+#[test]
+fn outbound_packet_finds_a_site_to_site_sa_by_its_route() {
+    let mut env = inheriting(Vec::new());
+    let site = ChildRecord { remote_ts: vec![net("10.9.1.5", 32)], ..child(block(100)) };
+    env.enter(Spi(IKE.0 + 5), vec![site]);
+    let mut packet = downstream(100);
+    packet[16..20].copy_from_slice(&[10, 9, 1, 5]);
+    env.inside.deliver(&packet);
+    env.run_once();
+    assert_eq!((env.event_loop.core.stats.packets_out, installed(&env)), (1, 1));
 }
 
 #[test]

@@ -279,8 +279,19 @@ proptest! {
     #[test]
     fn histories(picks in proptest::collection::vec(any::<Pick>(), 1..160)) {
         let mut history = History::new();
+        let mut running = RunningDigest::default();
+        let mut digests = |state: &State| {
+            let mut state = state.clone();
+            state.cluster.as_mut().unwrap().version = LATEST_VERSION;
+            (state.digest(), running.follow(&state), RunningDigest::default().follow(&state))
+        };
+        let mut before = digests(&history.world.state);
         for pick in picks {
             history.step(pick);
+            let now = digests(&history.world.state);
+            prop_assert_eq!(now.1, now.2, "the running digest does not depend on earlier states");
+            prop_assert_eq!(now.0 == before.0, now.1 == before.1, "both digests change together");
+            before = now;
         }
         let state = &history.world.state;
         let mut octets = Vec::new();

@@ -215,12 +215,10 @@ fn supersede_closes_older_sa() {
 #[test]
 fn indices_follow_the_records() {
     let mut world = World::new();
-    // The Child SAs of both select 10.99.0.5.
     world.establish(ALICE, child_spi(SEG, 1), "alice", &["10.99.0.5"]);
     world.establish(BOB, child_spi(SEG, 2), "bob", &["10.99.0.6"]);
     let sas = world.state.sas().clone();
     let record = sas.get(BOB).expect("established");
-    assert_eq!(sas.unindexed(SEG).collect::<Vec<_>>(), [BOB]);
     assert_eq!([&record.connection, "other"].map(|name| sas.of_connection(name).count()), [2, 0]);
     assert_eq!([record.path.peer.ip(), ip("::1")].map(|ip| sas.of_peer_address(ip).count()), [2, 0]);
     assert_eq!(sas.spis_from(SEG, BOB).collect::<Vec<_>>(), [BOB]);
@@ -228,8 +226,37 @@ fn indices_follow_the_records() {
 
     world.apply_ok(world.sa(BOB, vec![Step::Remove { why: CloseReason::PeerDeleted }]));
     let after = world.state.sas();
-    assert_eq!((after.unindexed(SEG).count(), after.of_connection(&record.connection).count()), (0, 1));
+    assert_eq!(after.of_connection(&record.connection).count(), 1);
     assert_eq!(after.child_set().removed_since(&sas.child_set()).collect::<Vec<_>>(), [child_spi(SEG, 2)]);
+}
+
+#[test]
+fn session_indices_follow_a_rekey() {
+    let mut world = alice_and_bob();
+    let (first, second) = (spi(SEG, 3), spi(SEG, 4));
+    let session = ipsec::record::Session {
+        id: first,
+        epoch: Epoch(1),
+        radius: "corp".into(),
+        user: b"Carol".to_vec(),
+        class: Vec::new(),
+        since: Millis(0),
+        until: None,
+        interim_ms: None,
+    };
+    let found = |world: &World| {
+        let (sas, spi_of) = (world.state.sas(), |record: &Arc<IkeRecord>| record.spi);
+        assert_eq!(sas.of_session(second).count() + sas.of_session_user(b"carol").count(), 0);
+        sas.of_session(first).chain(sas.of_session_user(b"Carol")).map(spi_of).collect::<Vec<_>>()
+    };
+    let established = IkeRecord { session: Some(session), ..record(first, "carol", &[]) };
+    world.apply_ok(world.sa(first, vec![establish(established)]));
+    assert_eq!(found(&world), [first, first]);
+    let rekey = vec![Step::AddIke(Box::new(record(second, "carol", &[]))), Step::Inherit { by: second }];
+    world.apply_ok(world.sa(first, rekey));
+    assert_eq!(found(&world), [second, second]);
+    world.apply_ok(world.sa(second, vec![Step::Remove { why: CloseReason::PeerDeleted }]));
+    assert_eq!(found(&world), []);
 }
 
 /// `World` reads all records after each command; `unread` does not.

@@ -54,7 +54,7 @@ impl ConsoleBackend for Daemon {
         };
         let requests =
             cluster.state().members().iter().map(|it| (it.id, ConsoleRequest::default())).collect();
-        // Unlike `status`, this asks for no digest, which reads every SA.
+        // Unlike `status`, this asks for no digest, which may read every SA.
         let (overview, load, reports) = tokio::join!(
             self.overview(StatsRequest::default()),
             ClusterLoad::gather(&cluster, &self.rpc),

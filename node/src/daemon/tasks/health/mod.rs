@@ -15,7 +15,7 @@ use ipsec::policy::Connection;
 use ipsec::record::Phase;
 use ipsec::types::Segment;
 use raft::metrics::Histogram;
-use raft::state::{NodeId, State};
+use raft::state::{NodeId, RunningDigest, State};
 use raft::transport::{LinkRefusal, TlsLinks};
 use raft::{Cluster, RaftStatus, Role};
 
@@ -41,7 +41,8 @@ const DOWN_CHECKS_MAX: u32 = 6;
 /// Number of checks between comparisons of the nodes' digests. A node whose state has changed must compute a new one.
 const DIGEST_EVERY: usize = 20;
 
-/// A digest visits every SA and user. Each this many postpone it by one check, so its cost per second is bounded.
+/// At cluster version 1, a digest visits every SA and user. Each this many postpone it by one check, so its cost per
+/// second is bounded.
 const DIGEST_ENTRIES_PER_CHECK: usize = 200;
 
 /// A flush slower than this at the 99th percentile delays commits, and therefore IKE replies.
@@ -126,7 +127,7 @@ struct HealthChecker {
 
 impl HealthChecker {
     async fn check(&mut self, context: &HealthContext, cluster: &Cluster) {
-        let digest = self.is_digest_due(cluster.state().sas().len() + cluster.state().users().len());
+        let digest = self.is_digest_due(digest_entries(&cluster.state()));
         let HealthContext { rpc, replication, .. } = context;
         let wanted = StatsRequest { digest, ..StatsRequest::default() };
         let overview = Overview::gather(cluster, rpc, replication, &wanted).await;
@@ -145,7 +146,7 @@ impl HealthChecker {
         }
     }
 
-    /// Counts a check, and returns whether it compares the digests of a state with `entries` SAs and users.
+    /// Counts a check, and returns whether it compares digests that visit this many `entries`.
     fn is_digest_due(&mut self, entries: usize) -> bool {
         let is_due = self.checks >= self.digest_due + entries / DIGEST_ENTRIES_PER_CHECK;
         if is_due {
@@ -261,6 +262,11 @@ fn cluster_health(observe: &Observe, overview: &Overview) {
     observe.check(HealthCode::UpgradeDue, supported > in_force, || {
         format!("all nodes support cluster version {supported}, but {in_force} is in force")
     });
+}
+
+/// Returns the number of unchanged entries that a digest of `state` may have to visit.
+fn digest_entries(state: &State) -> usize {
+    if RunningDigest::is_incremental(state) { 0 } else { state.sas().len() + state.users().len() }
 }
 
 /// Returns the nodes whose state differs from this node's at the same log index (I10).
