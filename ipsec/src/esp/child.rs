@@ -37,6 +37,8 @@ pub struct ChildStats {
     pub last_inbound_ms: AtomicU64,
     /// Set while the Child SA is in a list of `AdvancedEdges`.
     listed: AtomicBool,
+    /// Set while the next packet is to raise `Event::Active`.
+    watched: AtomicBool,
 }
 
 /// The Child SAs whose `edge` has advanced since `ChildStats::take_edge` was last called, each listed once.
@@ -103,6 +105,11 @@ impl ChildStats {
         // Both sides swap, so that an advance that finds the flag set is visible to the load below.
         self.listed.swap(false, AcqRel);
         EspSeq(self.edge.load(Relaxed))
+    }
+
+    /// Requests one `Event::Active` for the next packet. Returns true if an earlier request is still in effect.
+    pub fn watch(&self) -> bool {
+        self.watched.swap(true, Relaxed)
     }
 
     /// Resumes the counters of the previous owner.
@@ -241,6 +248,13 @@ impl Child {
         self.stats.edge.store(self.window.edge().0, Relaxed);
         if !self.stats.listed.swap(true, AcqRel) {
             advanced.push((self.spi_in, self.stats.clone()));
+        }
+    }
+
+    /// Reports a packet if `ChildStats::watch` has asked for it.
+    pub(super) fn report_activity(&self, events: &mut Vec<Event>) {
+        if self.stats.watched.load(Relaxed) && raise(events, Event::Active { child: self.spi_in }) {
+            self.stats.watched.store(false, Relaxed);
         }
     }
 

@@ -183,6 +183,7 @@ fn record_inbound(
     stats.packets_in.store(stats.packets_in.load(Relaxed) + 1, Relaxed);
     stats.octets_in.store(child.octets_in, Relaxed);
     stats.last_inbound_ms.store(now.0, Relaxed);
+    child.report_activity(events);
     let (ike, spi_in) = (child.ike, child.spi_in);
     if !child.confirmed {
         child.confirmed = raise(events, Event::FirstInbound { ike, child: spi_in });

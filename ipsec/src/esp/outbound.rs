@@ -121,6 +121,7 @@ impl Drop for Sealer<'_> {
             stats.packets_out.store(stats.packets_out.load(Relaxed) + self.packets, Relaxed);
             stats.octets_out.store(child.octets_out, Relaxed);
             stats.next_number.store(child.numbers.next().0, Relaxed);
+            child.report_activity(self.events);
             if let Some(tally) = &child.installed.tally {
                 tally.outbound.add(self.packets, self.octets);
             }

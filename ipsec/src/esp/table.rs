@@ -111,6 +111,8 @@ pub enum Event {
     Stranded { ike: Spi, child: ChildSpi },
     /// The first valid packet arrived on this Child SA.
     FirstInbound { ike: Spi, child: ChildSpi },
+    /// A packet was sent or received after `ChildStats::watch`.
+    Active { child: ChildSpi },
     /// A valid packet that advanced the window came from a new address, which is now used for sending (CL-33).
     PeerMoved { ike: Spi, child: ChildSpi, peer: SocketAddr },
     /// The soft limit on packets or bytes was reached; the SA should be rekeyed.

@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use ipsec::policy::{Gateway, Radius};
 use ipsec::radius::{
     AUTHENTICATOR_LEN, Cause, DiscardReason, DynamicAction, DynamicCommand, DynamicRequest, PACKET_LEN_MAX,
+    SessionFilter,
 };
 use ipsec::record::IkeRecord;
 use ipsec::types::{Millis, Spi};
@@ -50,8 +51,9 @@ const CLOCK_SKEW_MS: u64 = 2_000;
 
 /// The session operations that dynamic authorization needs.
 pub trait Sessions: Send + Sync + 'static {
-    /// Returns the matching active sessions, each with whether its segment is currently served.
-    fn find(&self, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)>;
+    /// Returns the active sessions that `fits` accepts, each with whether its segment is currently served. `fits` must
+    /// accept only sessions that match `filter`, by which they are looked up.
+    fn find(&self, filter: &SessionFilter, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)>;
     /// Disconnects a session. Returns once the change is committed.
     fn disconnect(&self, spi: Spi) -> impl Future<Output = ControlResult<()>> + Send;
     /// Sets the end time of a session, in UTC. Returns once the change is committed.
@@ -258,7 +260,7 @@ impl<S: Sessions> RequestHandler<S> {
         {
             return Err(Cause::OtherGateway);
         }
-        let found = self.sessions.find(&|record| {
+        let found = self.sessions.find(&command.sessions, &|record| {
             record.session.as_ref().is_some_and(|session| {
                 let existed = by_id || made_at.is_some_and(|at| session.since <= at.after(CLOCK_SKEW_MS));
                 session.radius == radius.name && existed && command.sessions.matches(record, session)
@@ -331,7 +333,7 @@ mod tests {
     }
 
     impl Sessions for FakeSessions {
-        fn find(&self, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
+        fn find(&self, _: &SessionFilter, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
             Some((self.record.clone(), self.served)).into_iter().filter(|(record, _)| fits(record)).collect()
         }
 

@@ -2,15 +2,17 @@
 //!
 //! ```text
 //!   record appears ─> Start      periodically ─> Interim-Update      record closes or is removed ─> Stop
-//!                          immediately, and every second: all accounts ──> standby
+//!                          immediately, and every second: changed accounts ──> standby
 //! ```
 //!
 //! A session keeps one id for its lifetime, across owners. A node that takes over a recent session sends an
 //! Interim-Update immediately and no Start, so the server learns of the session even if the Start was lost with the
 //! previous owner. The standby holds the accounts as of one second ago, including those with an unconfirmed Stop. A
 //! crash therefore loses at most the counts since then, and may duplicate a Stop but does not lose it.
+//!
+//! Idle sessions cost nothing between their Interim-Updates: their counters are not read until the worker reports a packet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -67,9 +69,15 @@ pub fn register_handler(rpc: &Rpc, migration_store: MigrationStore) {
 pub struct Accounts {
     guard: Guard,
     sessions: BTreeMap<Spi, TrackedSession>,
+    /// The sessions that have not ended, by their current IKE SA.
+    by_ike: BTreeMap<Spi, Spi>,
+    /// The same sessions, by the time of their next Interim-Update.
+    interims: BTreeSet<(Millis, Spi)>,
+    /// The sessions that each tick visits: those with recent packets or changes, and those with an unconfirmed Stop.
+    polled: BTreeSet<Spi>,
+    /// The sessions that have changed or were removed since the last update of the standby.
+    unsynced: BTreeSet<Spi>,
     next_tick_at: Millis,
-    /// The accounts last sent to the standby.
-    synced: BTreeMap<u64, Account>,
     sync_task: Option<(NodeId, JoinHandle<bool>)>,
 }
 
@@ -93,8 +101,11 @@ impl Accounts {
         Accounts {
             guard,
             sessions: BTreeMap::new(),
+            by_ike: BTreeMap::new(),
+            interims: BTreeSet::new(),
+            polled: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
             next_tick_at: Millis(0),
-            synced: BTreeMap::new(),
             sync_task: None,
         }
     }
@@ -123,12 +134,13 @@ impl Accounts {
             let mut tracked = TrackedSession::new(account, radius, before);
             tracked.end(context, None);
             self.sessions.insert(id, tracked);
+            self.polled.insert(id);
         }
     }
 
     /// Returns the IKE SAs of the sessions that are active according to the local state.
     pub fn active_ike_sas(&self) -> impl Iterator<Item = Spi> {
-        self.sessions.values().filter(|tracked| !tracked.ended).map(|tracked| tracked.ike_spi)
+        self.by_ike.keys().copied()
     }
 
     /// Handles a changed or removed IKE SA record.
@@ -136,25 +148,36 @@ impl Accounts {
         if let Some((record, session)) = state.record(spi).and_then(active_session) {
             return self.track(context, record, session, Usage::default());
         }
-        let held = self.sessions.iter().find(|(_, tracked)| tracked.ike_spi == spi && !tracked.ended);
-        let Some(id) = held.map(|(&id, _)| id) else { return };
+        let Some(id) = self.by_ike.remove(&spi) else { return };
         // A rekey moves the session to another IKE SA of this segment.
-        let mut others = state.records_of(self.guard.segment).filter_map(active_session);
-        match others.find(|(_, session)| session.id == id) {
-            Some((record, session)) => self.track(context, record, session, Usage::default()),
-            None => {
-                if let Some(tracked) = self.sessions.get_mut(&id) {
-                    tracked.end(context, Some(close_reason(state, spi)));
-                    self.next_tick_at = Millis(0);
-                }
-            }
+        if let Some((record, session)) = state.sas().of_session(id).find_map(active_session) {
+            return self.track(context, record, session, Usage::default());
         }
+        if let Some(tracked) = self.sessions.get_mut(&id) {
+            self.interims.remove(&(tracked.interim_due, id));
+            tracked.end(context, Some(close_reason(state, spi)));
+            self.polled.insert(id);
+            self.next_tick_at = Millis(0);
+        }
+    }
+
+    /// Resumes reading the counters of the sessions of these Child SAs.
+    pub fn on_active(&mut self, state: &State, children: &[ChildSpi]) {
+        let records = children.iter().filter_map(|&child| state.find_child(child));
+        self.polled.extend(records.filter_map(|(record, _)| Some(record.session.as_ref()?.id)));
     }
 
     /// Starts tracking a session, or updates it. For a new one, `before` is the usage that its counters lack.
     fn track(&mut self, context: &NodeContext, record: &IkeRecord, session: &Session, before: Usage) {
         if let Some(tracked) = self.sessions.get_mut(&session.id) {
-            return tracked.update(&context.worker, record, session);
+            if !tracked.ended {
+                self.by_ike.remove(&tracked.ike_spi);
+                self.by_ike.insert(record.spi, session.id);
+            }
+            tracked.update(&context.worker, record, session);
+            self.polled.insert(session.id);
+            self.unsynced.insert(session.id);
+            return;
         }
         let Some(radius) = accounting_servers(context, &session.radius) else { return };
         let mut tracked = TrackedSession::new(Account::new(record, session), radius, before);
@@ -166,6 +189,10 @@ impl Accounts {
         } else if u128::from(age_ms) < RETRY_PERIOD.as_millis() {
             tracked.send(context, StatusType::Interim, RETRY_PERIOD);
         }
+        self.by_ike.insert(record.spi, session.id);
+        self.interims.insert((tracked.interim_due, session.id));
+        self.polled.insert(session.id);
+        self.unsynced.insert(session.id);
         self.sessions.insert(session.id, tracked);
         // Update the standby immediately, however short the session is.
         self.next_tick_at = Millis(0);
@@ -173,7 +200,7 @@ impl Accounts {
 
     /// Returns when `tick` is next due, or `None` if there are no sessions to account for.
     pub fn next_tick(&self) -> Option<Millis> {
-        (!self.sessions.is_empty() || !self.synced.is_empty()).then_some(self.next_tick_at)
+        (!self.sessions.is_empty() || !self.unsynced.is_empty()).then_some(self.next_tick_at)
     }
 
     pub fn tick(&mut self, context: &NodeContext) {
@@ -182,14 +209,39 @@ impl Accounts {
             return;
         }
         self.next_tick_at = now.after(SYNC_INTERVAL_MS);
-        self.sessions.retain(|_, tracked| !tracked.is_confirmed());
-        for tracked in self.sessions.values_mut().filter(|tracked| !tracked.ended) {
-            tracked.update_usage();
-            if tracked.interim_due <= now {
+        self.poll();
+        while let Some(&(due, id)) = self.interims.first().filter(|(due, _)| *due <= now) {
+            self.interims.remove(&(due, id));
+            if let Some(tracked) = self.sessions.get_mut(&id) {
                 tracked.send(context, StatusType::Interim, RETRY_PERIOD);
+                self.interims.insert((tracked.interim_due, id));
+                self.polled.insert(id);
             }
         }
         self.sync_standby(context);
+    }
+
+    /// Reads the counters of the polled sessions. Stops polling the idle ones, and removes those with a confirmed Stop.
+    fn poll(&mut self) {
+        self.polled.retain(|id| {
+            let Some(tracked) = self.sessions.get_mut(id) else { return false };
+            if tracked.is_confirmed() {
+                self.sessions.remove(id);
+                self.unsynced.insert(*id);
+                return false;
+            }
+            if tracked.ended {
+                return true;
+            }
+            let before = tracked.account.usage();
+            tracked.update_usage();
+            if tracked.account.usage() != before {
+                self.unsynced.insert(*id);
+                return true;
+            }
+            // The counters are read once more after the watch begins, for a packet that passed in between.
+            tracked.children.values().filter(|stats| !stats.watch()).count() > 0
+        });
     }
 
     /// Returns the accounts for the target of a planned move. Both nodes send unconfirmed Stops, since either may
@@ -202,7 +254,11 @@ impl Accounts {
 
     /// Sends an update even if nothing has changed, so that the standby's copy does not expire.
     fn sync_standby(&mut self, context: &NodeContext) {
-        let Some(standby) = context.cluster.state().segment(self.guard.segment).standby else { return };
+        let Some(standby) = context.cluster.state().segment(self.guard.segment).standby else {
+            // The next standby gets all accounts.
+            self.sync_task = None;
+            return self.unsynced.clear();
+        };
         let full = match self.sync_task.take() {
             Some((to, task)) if !task.is_finished() => {
                 self.sync_task = Some((to, task));
@@ -211,15 +267,12 @@ impl Accounts {
             Some((to, task)) => to != standby || !matches!(task.now_or_never(), Some(Ok(true))),
             None => true,
         };
+        let mut ids = std::mem::take(&mut self.unsynced);
         if full {
-            self.synced.clear();
+            ids.extend(self.sessions.keys());
         }
-        let accounts = self.sessions.values().map(|tracked| &tracked.account);
-        let changed = accounts.filter(|account| self.synced.get(&account.id) != Some(*account));
-        let accounts: Vec<Account> = changed.cloned().collect();
-        let ended = self.synced.extract_if(.., |id, _| !self.sessions.contains_key(&Spi(*id)));
-        let ended = ended.map(|(id, _)| id).collect();
-        self.synced.extend(accounts.iter().map(|account| (account.id, account.clone())));
+        let accounts = ids.iter().filter_map(|id| Some(self.sessions.get(id)?.account.clone())).collect();
+        let ended = ids.iter().filter(|id| !self.sessions.contains_key(id)).map(|id| id.0).collect();
         let update = AccountingUpdate { segment: self.guard.segment.0.into(), full, accounts, ended };
         let rpc = context.rpc.clone();
         let task = tokio::spawn(async move {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use ipsec::datagram::Datagram;
 use ipsec::esp;
 use ipsec::ike::{self, SaCommand, StartTrigger};
-use ipsec::types::{EspSeq, Segment};
+use ipsec::types::{ChildSpi, EspSeq, Segment};
 use raft::state::BlockRequest;
 
 use crate::datapath::traps::Trap;
@@ -82,6 +82,7 @@ impl Dispatcher {
 
     async fn events(&mut self, events: Vec<esp::Event>) {
         let mut needs: BTreeMap<Segment, Vec<BlockRequest>> = BTreeMap::new();
+        let mut active: BTreeMap<Segment, Vec<ChildSpi>> = BTreeMap::new();
         for event in events {
             match event {
                 esp::Event::NeedBlock { ike, child, count } => {
@@ -112,11 +113,15 @@ impl Dispatcher {
                     let _ =
                         self.mailboxes.get(child.segment()).map(|to| to.try_send(Message::UnknownSpi(child)));
                 }
+                esp::Event::Active { child } => active.entry(child.segment()).or_default().push(child),
                 esp::Event::FirstInbound { .. } => {}
             }
         }
         for (segment, needs) in needs {
             self.send(segment, Message::NeedNumbers(needs)).await;
+        }
+        for (segment, children) in active {
+            self.send(segment, Message::Active(children)).await;
         }
     }
 

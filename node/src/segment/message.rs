@@ -17,6 +17,8 @@ pub enum Message {
     TouchedAll,
     /// The worker needs sequence numbers to send or to accept.
     NeedNumbers(Vec<BlockRequest>),
+    /// These Child SAs, whose accounting sessions were idle, carry packets again.
+    Active(Vec<ChildSpi>),
     PeerMoved {
         ike: Spi,
         peer: std::net::SocketAddr,

@@ -307,6 +307,7 @@ impl SegmentActor {
                     self.execute(action).await;
                 }
             }
+            Message::Active(children) => self.accounts.on_active(&self.context.cluster.state(), &children),
             Message::UnknownSpi(child) => self.unknown_spi(child),
             Message::Command(command, answer) => {
                 let accepted = self.engine(|endpoint, ctx| endpoint.command(command, ctx));

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipsec::ike::SaCommand;
+use ipsec::radius::SessionFilter;
 use ipsec::record::{IkeRecord, Phase};
 use ipsec::types::{Millis, Spi};
 use raft::Cluster;
+use raft::state::State;
 use tokio::time::timeout;
 
 use crate::api::SaRef;
@@ -24,10 +26,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Sessions for Daemon {
-    fn find(&self, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
+    fn find(&self, filter: &SessionFilter, fits: &dyn Fn(&IkeRecord) -> bool) -> Vec<(Arc<IkeRecord>, bool)> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let state = cluster.state();
-        let live = state.records().filter(|record| record.phase == Phase::Established && fits(record));
+        let live = candidates(&state, filter)
+            .into_iter()
+            .filter(|record| record.phase == Phase::Established && fits(record));
         let served = |record: &Arc<IkeRecord>| state.segment(record.segment()).state.is_served();
         live.map(|record| (record.clone(), served(record))).collect()
     }
@@ -86,6 +90,22 @@ impl Daemon {
             }
         };
         timeout(COMMIT_TIMEOUT, limited).await.unwrap_or_else(|_| Err(timeout_error()))
+    }
+}
+
+/// Looks up the records that match the most specific attribute of `filter`. A valid request has at least one.
+fn candidates<'a>(state: &'a State, filter: &'a SessionFilter) -> Vec<&'a Arc<IkeRecord>> {
+    let sas = state.sas();
+    if let Some(id) = &filter.session {
+        let id = str::from_utf8(id).ok().and_then(|id| u64::from_str_radix(id, 16).ok());
+        id.into_iter().flat_map(|id| sas.of_session(Spi(id))).collect()
+    } else if let Some(&address) = filter.addresses.first() {
+        state.leases().holder(address).and_then(|spi| sas.get(spi)).into_iter().collect()
+    } else if let Some(user) = &filter.user {
+        sas.of_session_user(user).collect()
+    } else {
+        let peer = filter.calling.as_ref().and_then(|peer| str::from_utf8(peer).ok()?.parse().ok());
+        peer.into_iter().flat_map(|peer| sas.of_peer_address(peer)).collect()
     }
 }
 

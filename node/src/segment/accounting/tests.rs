@@ -168,3 +168,27 @@ fn golden_accounts_update() {
     let old = golden::same("asks/accounts.v1.bin", &prost::Message::encode_to_vec(&book));
     assert_eq!(<AccountingUpdate as prost::Message>::decode(&old[..]), Ok(book));
 }
+
+#[test]
+fn idle_session_is_not_polled_and_a_changed_one_is_synced() {
+    let (id, stats) = (Spi(7), Arc::new(ChildStats::default()));
+    let source =
+        GatewaySource { toml: gateway((Ipv4Addr::LOCALHOST, 1812).into()), ..GatewaySource::default() };
+    let radius = compile(&source, 1).unwrap().radius("corp").unwrap().clone();
+    let mut tracked =
+        TrackedSession::new(Account { id: id.0, ..Account::default() }, radius, Usage::default());
+    tracked.children.insert(ChildSpi(0x0700_0001), stats.clone());
+    let incarnation = ipsec::types::Incarnation(1);
+    let mut accounts = Accounts::new(Guard { segment: SEGMENT, epoch: ipsec::types::Epoch(1), incarnation });
+    accounts.sessions.insert(id, tracked);
+    accounts.polled.insert(id);
+    // The packets so far, and whether the session is then polled and has changed.
+    for (packets, expected) in [(1, (true, true)), (1, (true, false)), (2, (true, true)), (2, (false, false))]
+    {
+        stats.packets_out.store(packets, Relaxed);
+        accounts.poll();
+        assert_eq!((accounts.polled.contains(&id), accounts.unsynced.remove(&id)), expected);
+    }
+    assert!(stats.watch(), "the worker reports the next packet");
+    assert_eq!(accounts.sessions[&id].account.packets_out, 2);
+}
