@@ -92,6 +92,11 @@ pub(super) struct LocalCounters {
 }
 
 impl LocalCounters {
+    /// Returns the number of packets that the worker has opened, sealed or passed on.
+    pub fn packets(&self) -> u64 {
+        self.packets_in + self.packets_out + self.relayed + self.handed_off
+    }
+
     pub fn count_wire(&mut self, reason: wire::DropReason) {
         self.wire[reason as usize] += 1;
     }

@@ -47,6 +47,7 @@ impl<C: Clock> EventLoop<C> {
             return Ok(false);
         }
         let (local, carries) = (port.local, port.carries);
+        self.moderation.on_read(now, Some(carries), self.received.len());
         let (datagrams, arena) = self.received.parts();
         self.arrivals.clear();
         for datagram in datagrams {

@@ -25,6 +25,7 @@
 //! | `traffic` | packets and bytes per segment |
 //! | `backlog` | the SAs of a newly served segment, installed on demand |
 //! | `worker` | the event loop |
+//! | `moderation` | short pauses that turn a stream of protocol 50 packets into batches |
 //! | `commands` | the execution of commands |
 //! | `inbound`, `outbound` | packet processing in each direction |
 //! | `relay` | passing packets to the node and worker that serve their segment |
@@ -51,6 +52,7 @@ pub mod held;
 mod inbound;
 pub mod lease;
 mod message;
+mod moderation;
 mod outbound;
 pub mod owner_sync;
 mod ports;

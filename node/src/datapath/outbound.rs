@@ -39,6 +39,7 @@ impl<C: Clock> EventLoop<C> {
     /// Processes one batch from the TUN device. Returns false if the device was empty.
     pub fn process_outbound(&mut self, now: Millis) -> io::Result<bool> {
         let packets = self.inside.receive(&mut self.read)?;
+        self.moderation.on_read(now, None, packets);
         // Without traps, a packet that its destination's only SA does not admit is dropped wherever it is processed.
         let exact = !self.core.traps.is_empty();
         let directory = self.directory.read();

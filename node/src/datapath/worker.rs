@@ -20,6 +20,7 @@ use super::handle::{SharedMacSides, Worker};
 use super::held::{ForwardedLog, HeldPackets};
 use super::inbound::Inbox;
 use super::message::{WorkerCommand, WorkerReport};
+use super::moderation::{self, Moderation};
 use super::outbound::IcmpReplies;
 use super::ports::{self, Port, PortKind};
 use super::relay::frame::RelayPayload;
@@ -93,6 +94,7 @@ pub(super) struct EventLoop<C> {
     pub arrivals: Vec<Arrival>,
     pub coalescer: Coalescer,
     pub inbox: Inbox,
+    pub moderation: Moderation,
     pub outlet: Outlet,
     pub from_link: Frames,
     pub directory: Directory,
@@ -164,6 +166,7 @@ impl<C: Clock> EventLoop<C> {
             arrivals: Vec::with_capacity(2_048),
             coalescer,
             inbox: Inbox::default(),
+            moderation: Moderation::default(),
             outlet,
             from_link: Frames::default(),
             directory: queues.directory.clone(),
@@ -199,6 +202,10 @@ impl<C: Clock> EventLoop<C> {
             match self.run_once(Sources::Some(ready.tokens()))? {
                 Next::Wait(ms) => timeout = ms,
                 Next::Exit => return Ok(()),
+            }
+            let pauses = self.moderation.should_pause(self.core.clock.now(), self.core.stats.packets());
+            if pauses && timeout != Some(0) {
+                std::thread::sleep(moderation::PAUSE);
             }
             let relay = &mut self.core.relay;
             if std::mem::take(&mut relay.link_changed)

@@ -32,7 +32,7 @@ pub mod udp;
 use std::io;
 use std::os::fd::BorrowedFd;
 
-pub use batch::{Datagram, InnerBatch, RecvBatch, Route, SendBatch};
+pub use batch::{Datagram, InnerBatch, RECV_SLOTS, RecvBatch, Route, SendBatch};
 pub use drops::{Drop, Drops};
 pub use filter::{KeptSegments, Steering, worker_of};
 pub use linkwatch::LinkWatch;
