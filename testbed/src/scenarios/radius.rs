@@ -14,7 +14,7 @@ use crate::net::charon::{Charon, Connection, Settings};
 use crate::net::world::cluster::{ClusterSpec, Edge};
 use crate::net::world::netns::Netns;
 use crate::net::world::radius::{AccountingRecord, FreeRadius, NAME};
-use crate::net::world::{SERVER, TestEnv, eventually};
+use crate::net::world::{CLIENT, SERVER, TestEnv, eventually};
 use crate::support::ca::{Ca, Key};
 use crate::support::outcome::{Context, Result};
 
@@ -278,6 +278,19 @@ fn disconnect(env: &TestEnv) -> Result {
     ensure!(response.contains("Disconnect-ACK"), "{response}");
     let stop = wait_session_ended(&bridge, &server, &id)?;
     ensure!(stop["Acct-Terminate-Cause"] == "Admin-Reset", "{stop:?}");
+
+    // Each of these attributes selects a session on its own.
+    for (name, value) in [("Framed-IP-Address", INNER.to_owned()), ("Calling-Station-Id", CLIENT.to_string())]
+    {
+        let id = connect(&bridge, &server)?;
+        let other = non_owner(&bridge)?;
+        let select = |value: &str| [format!("{name} = {value}"), event_timestamp()];
+        let response = request(&bridge, other, "disconnect", &select(DEAD))?;
+        ensure!(response.contains("Session-Context-Not-Found"), "unknown {name}: {response}");
+        let response = request(&bridge, other, "disconnect", &select(&value))?;
+        ensure!(response.contains("Disconnect-ACK"), "{name}: {response}");
+        wait_session_ended(&bridge, &server, &id)?;
+    }
 
     // Set a timeout on a session that had none, then shorten it.
     let id = connect(&bridge, &server)?;

@@ -231,6 +231,36 @@ fn indices_follow_the_records() {
 }
 
 #[test]
+fn requesting_lists_outstanding_child_requests() {
+    let mut world = alice_and_bob();
+    let listed = |world: &World, segment| world.state.sas().requesting(segment).collect::<Vec<_>>();
+    let request = |purpose| {
+        vec![Step::Requested(Box::new(Outstanding { message_id: MessageId(0), octets: vec![7], purpose }))]
+    };
+    let new_child = |n| {
+        Purpose::NewChild(Box::new(ipsec::record::NewChild {
+            name: "voice".into(),
+            spi_in: child_spi(SEG, n),
+            nonce: vec![3; 32],
+            private: None,
+            additional: AdditionalKe::NONE,
+        }))
+    };
+    let carol = spi(SEG, 3);
+    world.establish(carol, child_spi(SEG, 3), "carol", &[]);
+    world.apply_ok(world.sa(ALICE, request(new_child(11))));
+    world.apply_ok(world.sa(BOB, request(Purpose::Liveness)));
+    world.apply_ok(world.sa(carol, request(new_child(13))));
+    assert_eq!(listed(&world, SEG), [ALICE, carol]);
+    assert_eq!(listed(&world, Segment(SEG.0 + 1)), []);
+
+    world.apply_ok(world.sa(ALICE, vec![Step::Concluded { message_id: MessageId(0) }]));
+    assert_eq!(listed(&world, SEG), [carol]);
+    world.apply_ok(world.sa(carol, vec![Step::Remove { why: CloseReason::PeerSilent }]));
+    assert_eq!(listed(&world, SEG), []);
+}
+
+#[test]
 fn session_indices_follow_a_rekey() {
     let mut world = alice_and_bob();
     let (first, second) = (spi(SEG, 3), spi(SEG, 4));
