@@ -63,10 +63,12 @@ struct Routed {
 
 fn failures(env: &TestEnv) -> Result {
     let mut routed = Routed::start(env)?;
-    ensure!(
-        routed.fixture.cluster.total("pontoon_esp_relayed_packets_total", "")? > 0,
-        "nothing was relayed"
-    );
+    // The metrics follow the workers' counters with a delay.
+    eventually(TIMEOUT, || {
+        let relayed = routed.fixture.cluster.total("pontoon_esp_relayed_packets_total", "")?;
+        ensure!(relayed > 0, "nothing was relayed");
+        Ok(())
+    })?;
     // A silent machine keeps its carrier, and BGP alone would wait for minutes.
     let (all, cluster) = (routed.fixture.cluster.present(), &routed.fixture.cluster);
     let silence = "table inet silence { chain o { type filter hook output priority 0; policy drop; }; }";
