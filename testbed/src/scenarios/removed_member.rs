@@ -57,7 +57,8 @@ fn removed(env: &TestEnv) -> Result {
     cluster.partition(&[removed])?;
     cluster.wait_served()?;
     eventually(TIMEOUT, || cluster.node(member).cli_ok(&["members", "remove", "edge-3"]).map(drop))?;
-    let (_, applied, _) = cluster.digest(removed)?;
+    // Entries from before the removal may still arrive: the leader's kernel retransmits them on the closed connection.
+    let (_, removal, _) = cluster.digest(member)?;
     cluster.fabric.heal()?;
     for edge in cluster.present() {
         eventually(TIMEOUT, || {
@@ -67,7 +68,7 @@ fn removed(env: &TestEnv) -> Result {
             Ok(())
         })?;
     }
-    check_excluded(cluster, removed, member, applied)?;
+    check_excluded(cluster, removed, member, removal)?;
     fixture.ping()?;
 
     let cluster = &mut fixture.cluster;
@@ -79,8 +80,9 @@ fn removed(env: &TestEnv) -> Result {
     Ok(())
 }
 
-/// Checks that the removed node can neither write nor read the log, and that its RPCs get no response.
-fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, applied: u64) -> Result {
+/// Checks that the removed node can neither write the log nor read it from index `removal` on, and that its RPCs get no
+/// response.
+fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, removal: u64) -> Result {
     let node = cluster.node(removed);
     ensure!(node.cli(&["token", "create"])?.code != Some(0), "the removed node committed a command");
     cluster.node(member).apply(&format!("{}# after the removal\n", Gateway::default().toml()))?;
@@ -91,7 +93,8 @@ fn check_excluded(cluster: &Cluster, removed: Edge, member: Edge, applied: u64) 
     );
     let mut health = status["health"].as_array().into_iter().flatten();
     ensure!(health.any(|it| it["code"] == "removed"), "the node does not report its removal: {status}");
-    ensure!(cluster.digest(removed)?.1 == applied, "the removed node has received entries");
+    let (_, applied, _) = cluster.digest(removed)?;
+    ensure!(applied < removal, "the node has applied entry {applied}, but was removed by entry {removal}");
     Ok(())
 }
 
