@@ -273,7 +273,7 @@ impl Supervisor {
                 cause: cause_of(cause),
                 detect_ms: grant.silent_ms as f64,
                 commit_ms: self.commit_ms(grant, from, now) as f64,
-                resume_ms: start_time.elapsed().as_secs_f64() * 1e3,
+                resume_ms: start_time.elapsed().as_micros() as f64 / 1e3,
             });
         }
     }
