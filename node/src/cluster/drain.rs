@@ -13,7 +13,7 @@ use raft::state::{Command, Draining, NodeId};
 use raft::{Cluster, Role};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::propose::propose;
+use crate::cluster::propose::propose_idempotent;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats;
 use crate::cluster::stats::{NodeStats, StatsRequest};
@@ -64,7 +64,7 @@ pub async fn drain(
     if segments > 0 {
         check_target_available(cluster, rpc, node).await?;
     }
-    propose(cluster, Command::SetDraining { node, draining }).await?;
+    propose_idempotent(cluster, Command::SetDraining { node, draining }).await?;
     let timeout_error = || {
         let left = owned(cluster, node);
         UserError::timed_out(format!("{} still owns {left} of {segments} segments", name(cluster, node)))

@@ -6,9 +6,24 @@ use raft::{Cluster, ProposeError};
 use crate::control::ControlResult;
 use crate::error::UserError;
 
+/// The most proposals of one idempotent command.
+const ATTEMPTS_MAX: u32 = 3;
+
 /// Proposes a command, and converts a failure to a user-facing error.
 pub async fn propose(cluster: &Cluster, command: Command) -> ControlResult<raft::Committed> {
     cluster.propose(command).await.map_err(proposal_error)
+}
+
+/// Like `propose`, for a command that may be applied twice. A change of leader can leave the outcome unknown; the command
+/// is then repeated if the cluster still commits.
+pub async fn propose_idempotent(cluster: &Cluster, command: Command) -> ControlResult<raft::Committed> {
+    for _ in 1..ATTEMPTS_MAX {
+        match cluster.propose(command.clone()).await {
+            Err(ProposeError::Unknown) if cluster.barrier().await.is_ok() => {}
+            result => return result.map_err(proposal_error),
+        }
+    }
+    propose(cluster, command).await
 }
 
 /// Converts a proposal error to a user-facing error.

@@ -52,6 +52,11 @@ pub(super) const LIST: &[Scenario] = &[
         description: "leave completes while another node, leader or follower, is suspended",
         run: leave_with_hung_node,
     },
+    Scenario {
+        name: "g2-undrain-hung-leader",
+        description: "a command that was forwarded to a suspended leader is repeated with the next leader",
+        run: undrain_with_hung_leader,
+    },
 ];
 
 /// Probe interval in each tunnel.
@@ -337,6 +342,18 @@ fn leave_with_hung_node(env: &TestEnv) -> Result {
         cluster.join(leaving)?;
     }
     Ok(())
+}
+
+fn undrain_with_hung_leader(env: &TestEnv) -> Result {
+    let mut cluster = Cluster::start(env, ClusterSpec::relaxed(), &Gateway::default().toml())?;
+    let leader = cluster.leader()?;
+    let follower = cluster.edges().find(|edge| *edge != leader).context("no follower")?;
+    cluster.drain(follower)?;
+    cluster.pause(leader)?;
+    // The follower forwards the proposal before it suspects the leader, and never receives a response.
+    cluster.node(follower).cli_ok(&["undrain"])?;
+    cluster.resume(leader)?;
+    cluster.wait_balanced()
 }
 
 fn wait_status_contains(cluster: &Cluster, edge: Edge, what: &str) -> Result {

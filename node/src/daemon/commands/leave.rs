@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::api;
 use crate::cluster::drain;
-use crate::cluster::propose::{proposal_error, propose};
+use crate::cluster::propose::{proposal_error, propose_idempotent};
 use crate::cluster::replication::ReplicationMonitor;
 use crate::cluster::rpc::Rpc;
 use crate::cluster::stats::StatsRequest;
@@ -140,7 +140,7 @@ impl LeaveContext {
         check_safe_to_leave(&self.name, &overview, &quorum, accept_risk)?;
         drain::transfer_leadership(cluster, &self.rpc).await;
         if cluster.state().members().get(node).is_some_and(|it| it.suffrage == Suffrage::Voter) {
-            propose(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Learner }).await?;
+            propose_idempotent(cluster, Command::SetSuffrage { node, suffrage: Suffrage::Learner }).await?;
         }
         while vote_may_count(cluster) {
             tokio::time::sleep(POLL_INTERVAL).await;

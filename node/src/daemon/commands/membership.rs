@@ -19,7 +19,7 @@ use raft::store::Peer;
 use crate::api;
 use crate::api::Vote;
 use crate::cluster::drain::owned;
-use crate::cluster::propose::propose;
+use crate::cluster::propose::{propose, propose_idempotent};
 use crate::cluster::stats::StatsRequest;
 use crate::control::ControlResult;
 use crate::daemon::commands::recover::with_majority_hints;
@@ -179,7 +179,8 @@ impl Daemon {
                     .why("a voter that does not replicate makes the cluster tolerate fewer failures")
                     .hint("pontoon members"));
             }
-            propose(&cluster, Command::SetSuffrage { node: id, suffrage: Suffrage::Voter }).await?;
+            propose_idempotent(&cluster, Command::SetSuffrage { node: id, suffrage: Suffrage::Voter })
+                .await?;
         }
         let votes = async {
             while !matches!(&cluster.status().voter_sets[..], [voters] if voters.contains(&id)) {

@@ -42,7 +42,7 @@ use self::status::Overview;
 use crate::api;
 use crate::api::SaRef;
 use crate::cluster::drain;
-use crate::cluster::propose::{proposal_error, propose};
+use crate::cluster::propose::{proposal_error, propose_idempotent};
 use crate::cluster::stats::StatsRequest;
 use crate::config::GatewaySource;
 use crate::config::active::source_of;
@@ -292,7 +292,7 @@ impl Backend for Daemon {
         let cluster = self.member()?;
         let node = self.find_node(&cluster, node.as_deref())?;
         let drained = node.draining != Draining::No;
-        propose(&cluster, Command::SetDraining { node: node.id, draining: Draining::No }).await?;
+        propose_idempotent(&cluster, Command::SetDraining { node: node.id, draining: Draining::No }).await?;
         Ok(api::Undrained { node: node.name, drained })
     }
 
